@@ -225,7 +225,7 @@ groups:
           severity: warning
         annotations:
           summary: "A partition's state is near its quota"
-          description: "Delete state, or raise --memory or --state-quota"
+          description: "Raise --state-quota on all nodes, or --memory if that is not set"
       - alert: NatsRingStateStalled
         expr: "nats_ring_alert_active{alert=\"state-stalled\"} == 1"
         for: 1m

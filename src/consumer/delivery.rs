@@ -17,7 +17,7 @@ use super::jetstream::lookup::MessageLookup;
 use super::key::{KEY_MAX_BYTES, MessageKey};
 use super::letters::{DeadLetter, LetterStore};
 use super::relay::position_store::AlreadyFailed;
-use super::scheduler::BlockedMessage;
+use super::scheduler::{BlockedMessage, MessageFailure};
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::{Backoff, ErrorCode, lazy_timeout};
@@ -187,6 +187,20 @@ async fn handle_failure(
     partition.warn("message failed; retrying", &failure.to_string());
     consumer.last_failure.send_replace(Some(failure.to_string()));
 
+    // An earlier outage of the handler must not delay the message's dead letter.
+    let attempts = if counts { failures.counted } else { message.attempt };
+    let backoff = Backoff::new(settings.retry_delay, RETRY_DELAY_MAX.max(settings.retry_delay));
+    let delay = backoff.delay_after(attempts - 1);
+
+    let last_failure = MessageFailure {
+        key: message.key.clone(),
+        subject: message.subject.clone(),
+        attempts: message.attempt,
+        error: failure.error.clone(),
+        retry_at: consumer.clock.now() + delay,
+    };
+    partition.progress().scheduler.record_failure(lane, last_failure);
+
     if message.attempt >= max_attempts {
         partition.progress().scheduler.block(failure);
         partition.advanced.notify_one();
@@ -196,8 +210,6 @@ async fn handle_failure(
         consumer.notes.changed.notify_one();
     }
 
-    let backoff = Backoff::new(settings.retry_delay, RETRY_DELAY_MAX.max(settings.retry_delay));
-    let delay = backoff.delay_after(message.attempt - 1);
     stop.run_until_cancelled(tokio::time::sleep(delay)).await;
 
     false

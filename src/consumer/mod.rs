@@ -80,5 +80,6 @@ pub(crate) use relay::position::StreamPosition;
 pub(crate) use relay::position_store::{AlreadyFailed, PositionStore};
 #[cfg(feature = "cli")]
 pub(crate) use relay::wire::RelayCommand;
+pub(crate) use scheduler::LaneBacklog;
 pub(crate) use startup::OpenedStream;
 pub(crate) use tasks::PartitionTasks;

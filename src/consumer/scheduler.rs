@@ -10,6 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::{Checkpoint, LaneId};
+use crate::types::Time;
 
 /// The buffer that a partition has whatever the others use.
 const BUFFER_MESSAGES: usize = 256;
@@ -48,6 +49,23 @@ impl fmt::Display for BlockedMessage {
     }
 }
 
+/// The last failed attempt of a message on this owner.
+#[derive(Clone)]
+pub(crate) struct MessageFailure {
+    pub(crate) key: String,
+    pub(crate) subject: String,
+    pub(crate) attempts: u32,
+    pub(crate) error: String,
+    pub(crate) retry_at: Time,
+}
+
+/// The unfinished messages of one key that its owner has read.
+pub(crate) struct LaneBacklog {
+    pub(crate) count: u64,
+    pub(crate) first_sequence: u64,
+    pub(crate) failure: Option<MessageFailure>,
+}
+
 struct KeyLane<T> {
     /// The message that is ready or running.
     head: Option<Unfinished>,
@@ -58,11 +76,13 @@ struct KeyLane<T> {
     shed: u64,
     /// Set if the head keeps failing. Boxed, because a lane is created for most messages.
     blocked_by: Option<Box<BlockedMessage>>,
+    /// Set from the first failure of the head.
+    failure: Option<Box<MessageFailure>>,
 }
 
 impl<T> KeyLane<T> {
     fn new(accepted: u64) -> Self {
-        Self { head: None, waiting: VecDeque::new(), accepted, shed: 0, blocked_by: None }
+        Self { head: None, waiting: VecDeque::new(), accepted, shed: 0, blocked_by: None, failure: None }
     }
 
     fn is_idle(&self) -> bool {
@@ -160,6 +180,7 @@ impl<T> Scheduler<T> {
         let Some(head) = lane.head.take() else { return };
 
         lane.blocked_by = None;
+        lane.failure = None;
         self.messages -= 1;
         self.bytes -= head.bytes;
         self.busy_lanes -= usize::from(lane.waiting.is_empty());
@@ -179,6 +200,24 @@ impl<T> Scheduler<T> {
         if let Some(lane) = self.lanes.get_mut(&message.lane) {
             lane.blocked_by = Some(Box::new(message));
         }
+    }
+
+    pub(super) fn record_failure(&mut self, id: LaneId, failure: MessageFailure) {
+        if let Some(lane) = self.lanes.get_mut(&id) {
+            lane.failure = Some(Box::new(failure));
+        }
+    }
+
+    /// In no particular order.
+    pub(super) fn failures(&self) -> impl Iterator<Item = &MessageFailure> {
+        self.lanes.values().filter_map(|lane| lane.failure.as_deref())
+    }
+
+    pub(super) fn backlog_of(&self, id: LaneId) -> Option<LaneBacklog> {
+        let lane = self.lanes.get(&id)?;
+        let count = 1 + lane.waiting.len() as u64 + lane.shed;
+
+        Some(LaneBacklog { count, first_sequence: lane.head?.sequence, failure: lane.failure.as_deref().cloned() })
     }
 
     /// Whether more messages may be requested, after shedding those of blocked lanes if necessary.

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::checkpoint::lane_of;
 use super::context::{ConsumerContext, PartitionContext};
 use super::jetstream::fitness::StreamRole;
 use super::monitor::stall::StallTimer;
@@ -18,7 +19,7 @@ use super::notes::{BlockedNote, StreamNotes};
 use super::prepared::shared::PreparedStream;
 use super::relay::fetcher::Fetcher;
 use super::relay::shared::RELAY_PARTITION;
-use super::scheduler::BlockedMessage;
+use super::scheduler::{BlockedMessage, LaneBacklog};
 use super::{prepared, relay};
 use crate::health::ConsumerReport;
 use crate::node::Ring;
@@ -200,6 +201,21 @@ impl PartitionTasks {
         let _ = timeout(NOTES_TIMEOUT, self.context.notes.store_missed(&self.context.bucket)).await;
 
         results.into_iter().collect()
+    }
+
+    pub(crate) fn backlog_of(&self, partition: PartitionId, key: &str) -> Option<LaneBacklog> {
+        self.running().get(&partition)?.context.progress().scheduler.backlog_of(lane_of(key))
+    }
+
+    /// The keys whose next message has failed on this node, in no particular order.
+    pub(crate) fn failing_keys(&self, partition: PartitionId) -> Vec<String> {
+        let all_running = self.running();
+        let Some(running) = all_running.get(&partition) else { return Vec::new() };
+
+        let progress = running.context.progress();
+        let keys = progress.scheduler.failures().map(|failure| failure.key.clone());
+
+        keys.filter(|key| !key.is_empty()).collect()
     }
 
     fn has_blocked_keys(&self) -> bool {

@@ -226,11 +226,13 @@ impl AlertKind {
             Self::ConsumerStalled => {
                 "fix the cause; if a message itself is at fault, use 'nats-ring stream skip' or --dead-letter"
             }
-            Self::StateQuota => "delete state, or raise --memory or --state-quota",
+            Self::StateQuota => "raise --state-quota on all nodes, or --memory if that is not set",
             Self::ConsumerMissed => {
                 "fix the cause; if the ring needs those messages, publish them again, which also reaches other consumers"
             }
-            Self::StateStalled => "read the worker's log, and check that a stream stores the published subjects",
+            Self::StateStalled => {
+                "fix the cause; 'nats-ring state list --failing' lists the keys, and 'nats-ring state get KEY' their errors"
+            }
             Self::TokensInvalid => "correct the file of --http-tokens; until then, the previous tokens stay valid",
         }
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::body_label::BodyLabel;
 use super::response::CallResponse;
-use super::service::{LABELLED_BODIES, WorkerService};
+use super::service::{LABELLED_BODIES, WorkerService, may_label};
 use crate::node::Ring;
 use crate::service::{CallerHeaders, ServiceError};
 use crate::types::ErrorCode;
@@ -23,7 +23,7 @@ impl HttpCall<'_> {
         let owner_reads_labels = || ring.owner_announces(self.key, LABELLED_BODIES);
         let labelled_operation = self.label.attach_to(self.operation, &self.headers);
 
-        if owner_reads_labels().unwrap_or_else(|| ring.all_members_announce(LABELLED_BODIES)) {
+        if may_label(ring, self.key) {
             match call(&labelled_operation).await {
                 Ok(reply) => return CallResponse::decode(&reply.payload),
                 // The partition has moved to an older sidecar meanwhile, which did not execute the call.

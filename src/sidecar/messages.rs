@@ -11,7 +11,7 @@ use super::body_label::BodyLabel;
 use super::contract::{KEY_HEADER, WorkerHook, escape};
 use super::response::require_success;
 use super::service::WorkerService;
-use super::suspects::Work;
+use super::suspects::{Evidence, Work, isolation_error};
 use super::worker::not_executed;
 use crate::consumer::{Handler, StreamMessage, StreamOptions};
 use crate::service::{BoxError, Grant, ServiceError};
@@ -47,7 +47,7 @@ impl Handler for WorkerHandler {
     async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
         let worker = &self.service.worker;
         let work = Work::message(message, self.has_dead_letter);
-        let mut trial = self.service.suspects.admit(work, self.message_timeout).await?;
+        let mut trial = self.service.suspects.admit(work, self.message_timeout).await?.ok_or_else(isolation_error)?;
 
         let instance = worker.instance();
         instance.check()?;
@@ -65,13 +65,13 @@ impl Handler for WorkerHandler {
         let result = timeout(self.message_timeout, sent).await.unwrap_or_else(timed_out).and_then(require_success);
 
         match &result {
-            Err(error) if error.code != ErrorCode::Unknown.as_str() => trial.end(Some(error)),
+            Err(error) if error.code != ErrorCode::Unknown.as_str() => trial.end(Evidence::of(Some(error))),
             Err(error) if !worker.is_alive(&instance).await => {
-                trial.end(Some(error));
+                trial.end(Evidence::Unanswered);
                 return Err(ServiceError::new(ErrorCode::Unavailable, &error.message).into());
             }
             // The worker has survived the message, even if it did not respond.
-            _ => trial.end(None),
+            _ => trial.end(Evidence::Survived),
         }
 
         Ok(result.map(drop)?)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,7 +20,7 @@ use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, instance_id, w
 use super::rejections::{REJECTION_ADVICE, Rejections};
 use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
-use super::suspects::{CrashSuspects, Work};
+use super::suspects::{CrashSuspects, Evidence, Work, isolation_error};
 use super::worker::{PROBE_INTERVAL, ProbeError, ResponseLimits, Worker, not_executed, outcome_unknown};
 use crate::node::{Phase, Ring, WeakRing};
 use crate::rpc::Headers;
@@ -58,6 +58,11 @@ impl WorkerPartitions {
     }
 }
 
+/// Whether a call may carry its label and headers, as far as this node knows the key's owner.
+pub(super) fn may_label(ring: &Ring, key: &[u8]) -> bool {
+    ring.owner_announces(key, LABELLED_BODIES).unwrap_or_else(|| !ring.any_member_lacks(LABELLED_BODIES))
+}
+
 /// `adopt` repeats a `release` or `discard` that has certainly not run.
 fn may_have_run(result: &Result<(), ServiceError>) -> bool {
     !result.as_ref().is_err_and(ServiceError::is_retryable)
@@ -68,7 +73,7 @@ pub(crate) struct WorkerService {
     hook_timeout: Duration,
     pub(crate) limits: CallLimits,
     pub(crate) passthrough: Passthrough,
-    pub(super) suspects: CrashSuspects,
+    pub(super) suspects: Arc<CrashSuspects>,
     response_max_bytes: usize,
     request_permits: Semaphore,
     discard_permits: Semaphore,
@@ -93,7 +98,7 @@ impl WorkerService {
             hook_timeout,
             limits,
             passthrough,
-            suspects: CrashSuspects::default(),
+            suspects: Arc::default(),
             response_max_bytes,
             request_permits: Semaphore::new(limits.max_calls),
             discard_permits: Semaphore::new(CONCURRENT_DISCARDS),
@@ -104,9 +109,10 @@ impl WorkerService {
         }
     }
 
-    /// Lets the service see what the other members announce.
+    /// Lets the service see what the other members announce, and exchange crash counts with them.
     pub(crate) fn set_ring(&self, ring: &Ring) {
         self.ring.get_or_init(|| ring.downgrade());
+        Arc::clone(&self.suspects).share_with(ring);
     }
 
     fn ring(&self) -> Option<Ring> {
@@ -367,7 +373,7 @@ impl Service for WorkerService {
         let mut state = response.into_body();
 
         // A sidecar of release 0.3 would take the label for a part of the state.
-        let can_label = self.ring().is_some_and(|ring| ring.all_members_announce(LABELLED_BODIES));
+        let can_label = self.ring().is_some_and(|ring| !ring.any_member_lacks(LABELLED_BODIES));
         let label_chunk = (can_label && !state.is_empty() && !label.is_implied_by(&state)).then(|| label.to_chunk());
         let chunks =
             std::iter::from_fn(move || (!state.is_empty()).then(|| state.split_to(max_bytes.min(state.len()))));
@@ -435,7 +441,7 @@ impl Service for WorkerService {
         }
 
         let work = Work::call(&request.key, operation, &request.payload);
-        let mut trial = self.suspects.admit(work, request.remaining / 4).await?;
+        let mut trial = self.suspects.admit(work, request.remaining / 4).await?.ok_or_else(isolation_error)?;
 
         // Half of the caller's time is left for the worker.
         let _permit =
@@ -459,7 +465,7 @@ impl Service for WorkerService {
 
         trial.send_to(self.worker.instance());
         let response = self.send_work(grant, call, request.payload, self.limits.timeout).await;
-        trial.end(response.as_ref().err());
+        trial.end(Evidence::of(response.as_ref().err()));
 
         let response = response?;
         if takes_headers {
@@ -488,12 +494,9 @@ impl PlainHeaders for WorkerService {
             return None;
         }
 
-        let ring = self.ring()?;
-        let is_understood = ring.owner_announces(&request.key, LABELLED_BODIES);
+        let is_understood = self.ring().is_none_or(|ring| may_label(&ring, &request.key));
 
-        is_understood
-            .unwrap_or_else(|| ring.all_members_announce(LABELLED_BODIES))
-            .then(|| label.attach_to(&request.operation, &headers))
+        is_understood.then(|| label.attach_to(&request.operation, &headers))
     }
 
     fn take_plain_headers(&self, response: &mut Bytes) -> Headers {

@@ -65,6 +65,7 @@ impl WorkerSupervisor {
             loop {
                 tracing::warn!(reason, "worker failed; this node is out of the ring until it is healthy");
                 self.service.worker.instance().fail(&reason);
+                self.service.suspects.blame_unanswered();
 
                 if let Some(process) = &mut self.process {
                     process.kill().await;

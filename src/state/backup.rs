@@ -11,21 +11,24 @@ use super::data::imported::{ImportStatus, LanePosition, SourcePosition};
 use super::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage, Row};
 use super::durability;
 use super::executor::{TurnExecutor, UncommittedOutcome};
-use super::inspection::{decode, encode};
+use super::inspection::{decode, decode_extended, encode};
 use super::store::HeldPartition;
 use super::subjects::message_id;
 use crate::consumer::StreamPosition;
-use crate::service::{Form, Grant, Request, ServiceError};
-use crate::types::{Epoch, Version};
+use crate::service::{Grant, Request, ServiceError};
+use crate::types::{Epoch, RequestId, Version};
 
 /// Takes a prefix, and returns the `StateCensus` of the partition of the call's key.
 pub(super) const CENSUS_OPERATION: &str = "$census";
-/// Takes an `ExportRequest` for the partition of the call's key, and returns an `ExportResponse`.
+/// Takes an `ExportRequest` for the partition of the call's key. Returns an `ExportResponse`, extended by `ExportedIds`.
 pub(super) const EXPORT_OPERATION: &str = "$export";
-/// Takes a `PositionImport` for the partition of the call's key.
+/// Takes a `PositionImport` for the partition of the call's key, extended by its origin. The empty response is extended
+/// by whether the partition has that origin now.
 pub(super) const IMPORT_POSITIONS_OPERATION: &str = "$import-positions";
 /// Takes a `PositionImportId`, once all states of that import are stored.
 pub(super) const FINISH_IMPORT_OPERATION: &str = "$finish-import";
+pub(super) const OPERATIONS: [&str; 4] =
+    [CENSUS_OPERATION, EXPORT_OPERATION, IMPORT_POSITIONS_OPERATION, FINISH_IMPORT_OPERATION];
 
 /// An owner's summary of a partition's committed data.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -106,6 +109,17 @@ pub(crate) enum ExportResponse {
 pub(crate) struct StreamProgress {
     pub(super) position: StreamPosition,
     pub(super) lanes: Vec<LanePosition>,
+    /// The client takes it from `ExportedIds`.
+    #[serde(skip)]
+    pub(crate) origin: Uuid,
+}
+
+/// The data with which a restored ring gives turns their former IDs.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ExportedIds {
+    pub(super) origin: Uuid,
+    /// One for each item of the page.
+    pub(super) timers: Vec<Option<RequestId>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -113,11 +127,6 @@ pub(super) struct PositionImport {
     pub(super) id: PositionImportId,
     pub(super) start: StreamPosition,
     pub(super) sources: Vec<SourcePosition>,
-}
-
-pub(super) fn is_backup_request(request: &Request) -> bool {
-    let operations = [CENSUS_OPERATION, EXPORT_OPERATION, IMPORT_POSITIONS_OPERATION, FINISH_IMPORT_OPERATION];
-    request.form == Form::Native && operations.contains(&request.operation.as_str())
 }
 
 /// Executes a request for a whole partition. `consumes` says whether this node consumes a stream.
@@ -133,7 +142,10 @@ pub(super) fn execute(
         }
         EXPORT_OPERATION => export(executor, grant, &decode(&request.payload)?, consumes),
         FINISH_IMPORT_OPERATION => finish_import(executor, grant, &decode(&request.payload)?),
-        _ => import_positions(executor, grant, decode(&request.payload)?, consumes),
+        _ => {
+            let (import, origin) = decode_extended(&request.payload)?;
+            import_positions(executor, grant, import, origin, consumes)
+        }
     }
 }
 
@@ -173,7 +185,14 @@ fn export(
 ) -> Result<UncommittedOutcome, ServiceError> {
     let now = executor.store.clock.now();
     let mut held = executor.store.owned(grant)?;
-    let respond = |response: ExportResponse, version| Ok(UncommittedOutcome { outcome: encode(&response), version });
+    let origin = held.origin(grant);
+
+    let respond = |response: ExportResponse, version| {
+        let items = if let ExportResponse::Page { items, .. } = &response { &items[..] } else { &[] };
+        let ids = ExportedIds { origin, timers: items.iter().map(|(_, item)| item.timer_id()).collect() };
+
+        Ok(UncommittedOutcome { outcome: encode(&(response, Some(ids))), version })
+    };
 
     if request.census.ring != grant.token.ring || !held.data.includes(request.census.version) {
         return respond(ExportResponse::Lost, held.data.version());
@@ -196,8 +215,11 @@ fn export(
 
     let Some(cursor) = request.after else {
         let has_progress = has_consumed(&held, consumes) || frozen.position != StreamPosition::default();
-        let progress =
-            has_progress.then(|| StreamProgress { position: frozen.position.clone(), lanes: frozen.lanes.clone() });
+        let progress = has_progress.then(|| StreamProgress {
+            position: frozen.position.clone(),
+            lanes: frozen.lanes.clone(),
+            origin,
+        });
 
         let next = Some(StateCursor { version, index: 0 });
         return respond(ExportResponse::Page { progress, items: Vec::new(), next }, version);
@@ -205,8 +227,8 @@ fn export(
 
     drop(held);
     let max_bytes = request.max_bytes.min(executor.store.change_max_bytes);
-    let (items, next_index) =
-        frozen.page(&request.prefix, cursor.index, max_bytes, now, |id, content| export_message(grant, id, content));
+    let (items, next_index) = frozen
+        .page(grant, &request.prefix, cursor.index, max_bytes, now, |id, content| export_message(grant, id, content));
 
     if next_index.is_none() {
         executor.store.slot(grant.partition).lock().drop_frozen(version);
@@ -229,6 +251,7 @@ fn import_positions(
     executor: &TurnExecutor,
     grant: &Grant,
     PositionImport { id, start, sources }: PositionImport,
+    origin: Option<Uuid>,
     consumes: bool,
 ) -> Result<UncommittedOutcome, ServiceError> {
     let held = executor.store.owned(grant)?;
@@ -236,6 +259,7 @@ fn import_positions(
     let earlier_fingerprint = earlier.as_ref().map(|status| status.fingerprint);
 
     id.check_accepted(has_consumed(&held, consumes), earlier_fingerprint).map_err(ServiceError::bad_request)?;
+    let own_origin = held.origin(grant);
     drop(held);
 
     let mut unfinished_prefixes = earlier.map(|status| status.unfinished_prefixes).unwrap_or_default();
@@ -245,7 +269,11 @@ fn import_positions(
     let mut rows = vec![Row::ImportStatus(status), Row::Position(start)];
     rows.extend(sources.into_iter().map(Row::ImportedPosition));
 
-    commit(executor, grant, rows)
+    let new_origin = origin.filter(|origin| *origin != own_origin && executor.has_portable_ids());
+    rows.extend(new_origin.map(Row::Origin));
+
+    let has_origin = origin == new_origin.or(Some(own_origin));
+    Ok(UncommittedOutcome { outcome: encode(&Some(has_origin)), ..commit(executor, grant, rows)? })
 }
 
 fn finish_import(

@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::backup::{
-    CENSUS_OPERATION, EXPORT_OPERATION, ExportRequest, ExportResponse, FINISH_IMPORT_OPERATION,
+    CENSUS_OPERATION, EXPORT_OPERATION, ExportRequest, ExportResponse, ExportedIds, FINISH_IMPORT_OPERATION,
     IMPORT_POSITIONS_OPERATION, PositionImport, PositionImportId, StateCensus, StateCursor, StreamProgress,
 };
 use super::client::StateClient;
 use super::data::frozen::KeyItem;
 use super::data::imported::SourcePosition;
-use super::inspection::{IMPORT_OPERATION, ImportRequest, decode, encode};
+use super::inspection::{IMPORT_OPERATION, ImportRequest, decode, decode_extended, encode};
 use crate::rpc::{CallError, Caller, OneCall, Resend};
 use crate::service::ServiceError;
 use crate::types::{KeyHash, PartitionCount, PartitionId};
@@ -50,7 +51,18 @@ impl StateBackupClient {
         max_bytes: usize,
     ) -> Result<ExportResponse, CallError> {
         let request = ExportRequest { census, prefix: prefix.to_owned(), after, max_bytes };
-        self.client.call(self.key_of(partition), EXPORT_OPERATION, encode(&request)?, Resend::Read).await
+        let encoded =
+            self.client.request(self.key_of(partition), EXPORT_OPERATION, encode(&request)?, Resend::Read).await?;
+
+        let (mut response, ids) = decode_extended(&encoded)?;
+        let ExportedIds { origin, timers } = ids.unwrap_or(ExportedIds { origin: census.ring, timers: Vec::new() });
+
+        if let ExportResponse::Page { progress, items, .. } = &mut response {
+            progress.iter_mut().for_each(|progress| progress.origin = origin);
+            items.iter_mut().zip(timers).for_each(|((_, item), id)| item.set_timer_id(id));
+        }
+
+        Ok(response)
     }
 
     /// Stores items of distinct keys with one message per owner. A result is false if the key keeps what it has.
@@ -60,7 +72,8 @@ impl StateBackupClient {
         overwrite: bool,
     ) -> Result<Vec<Result<bool, CallError>>, ServiceError> {
         let call = |(key, item)| {
-            let payload = encode(&ImportRequest { item, overwrite })?;
+            let timer_id = KeyItem::timer_id(&item);
+            let payload = encode(&(ImportRequest { item, overwrite }, timer_id))?;
             let operation = IMPORT_OPERATION.to_owned();
 
             Ok(OneCall { key, partition: None, operation, payload, resend: Resend::Once(None) })
@@ -73,25 +86,30 @@ impl StateBackupClient {
     }
 
     /// Gives a partition the positions of all partitions of the exported ring. It does not consume until
-    /// `finish_import`.
+    /// `finish_import`. Returns whether it will give messages the same turn IDs as that ring.
     pub(crate) async fn import_positions(
         &self,
         partition: PartitionId,
         id: &PositionImportId,
         sources: &[SourcePosition],
-    ) -> Result<(), CallError> {
+        origin: Option<Uuid>,
+    ) -> Result<bool, CallError> {
         let start = SourcePosition::common_start(sources);
         let most_lanes = sources.iter().map(|source| source.lanes.len()).max().unwrap_or(0);
         let sources_per_request = (REQUEST_MAX_LANES / (1 + most_lanes)).max(1);
+        let mut keeps_ids = false;
 
         for part in sources.chunks(sources_per_request) {
-            let payload = encode(&PositionImport { id: id.clone(), start: start.clone(), sources: part.to_vec() })?;
+            let import = PositionImport { id: id.clone(), start: start.clone(), sources: part.to_vec() };
+            let payload = encode(&(import, origin))?;
             let key = self.key_of(partition);
 
-            self.client.call::<()>(key, IMPORT_POSITIONS_OPERATION, payload, Resend::Once(None)).await?;
+            let response = self.client.request(key, IMPORT_POSITIONS_OPERATION, payload, Resend::Once(None)).await?;
+            let ((), has_origin) = decode_extended(&response)?;
+            keeps_ids = has_origin == Some(true);
         }
 
-        Ok(())
+        Ok(keeps_ids)
     }
 
     pub(crate) async fn finish_import(&self, partition: PartitionId, id: &PositionImportId) -> Result<(), CallError> {

@@ -9,6 +9,7 @@ use super::durability::CommitRule;
 use super::executor::TurnExecutor;
 use super::handler::{RawHandler, StateHandler, TypedHandler};
 use super::publisher::{MessageSink, Publisher};
+use super::recent_turns::RecentTurns;
 use super::service::StateService;
 use super::stats::Counters;
 use super::store::StateStore;
@@ -329,6 +330,7 @@ impl StateSettings {
 
         let change_max_bytes = CHANGE_MAX_BYTES.min(node.max_payload_bytes.saturating_sub(MESSAGE_OVERHEAD_BYTES));
         let executor = TurnExecutor {
+            recent_turns: RecentTurns::new(Arc::clone(&node.clock)),
             store: Arc::new(StateStore::new(node.partitions, node.clock, quota_bytes, change_max_bytes)),
             handler,
             publish_rules: PublishRules { ring: node.ring, patterns: self.publish.clone() },
@@ -336,6 +338,7 @@ impl StateSettings {
             dedup_window: self.dedup_window,
             rng: node.rng,
             counters: Counters::default(),
+            ring: OnceLock::new(),
         };
 
         Ok(Arc::new(StateService {
@@ -381,14 +384,15 @@ impl StateSettings {
 
     /// Starts the tasks that run until the node has ended.
     pub(super) fn spawn_tasks(&self, ring: &Ring, service: &Arc<StateService>, sink: impl MessageSink) {
+        service.executor.ring.get_or_init(|| ring.downgrade());
+
         let service = Arc::clone(service);
-        let weak_ring = ring.downgrade();
         let concurrency = self.timer_concurrency;
         let timeout = ring.call_timeout();
 
         ring.spawn_background("state", async move {
             let executor = &service.executor;
-            let timers = TimerTask { executor, ring: weak_ring, concurrency, timeout };
+            let timers = TimerTask { executor, concurrency, timeout };
             let publisher = Publisher::new(executor, &sink);
 
             tokio::join!(

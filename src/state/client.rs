@@ -1,4 +1,4 @@
-//! Reads, lists and deletes the state of a stateful ring without calling its handler.
+//! Reads, lists, repairs and deletes the state of a stateful ring without calling its handler.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,9 +9,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 
 use super::inspection::{
-    self, DELETE_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION, ListRequest, SKIP_OPERATION,
+    self, DELETE_OPERATION, FAILING_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION, ListRequest,
+    SET_OPERATION, SKIP_OPERATION,
 };
-use crate::rpc::{CallError, CallOptions, Caller, Resend, WRITE_TIMEOUT};
+use super::report::KeyReport;
+use crate::rpc::{CallError, CallOptions, Caller, Rejection, Resend, WRITE_TIMEOUT};
 use crate::service::ServiceError;
 
 const LIST_LIMIT_MAX: usize = 1000;
@@ -60,6 +62,39 @@ impl StateClient {
         self.call(key, GET_OPERATION, Bytes::new(), Resend::Read).await
     }
 
+    /// Like [`StateClient::get`], with the work that waits for the key, and its last turns. An owner of release 0.5 or
+    /// earlier reports neither.
+    ///
+    /// # Errors
+    /// [`CallError`] if the key's owner cannot be reached.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: nats_ring::state::StateClient) -> Result<(), nats_ring::BoxError> {
+    /// for summary in client.list_failing("", None, 100).await?.keys {
+    ///     let report = client.inspect(&summary.key).await?;
+    ///     println!("{}: {:?} after {:?}", summary.key, report.waiting, report.turns);
+    /// }
+    ///
+    /// client.set("cart:7", r#"{"items":[]}"#).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn inspect(&self, key: &str) -> Result<KeyReport, CallError> {
+        let response = self.request(key, GET_OPERATION, Bytes::new(), Resend::Read).await?;
+        let (held, report) = inspection::decode_extended::<_, String>(&response)?;
+        let report = report.as_deref().map(serde_json::from_str).transpose().map_err(ServiceError::internal)?;
+
+        Ok(KeyReport { held, ..report.unwrap_or_default() })
+    }
+
+    /// Replaces or creates the key's state, and keeps its timer and messages. Runs in order with the key's turns.
+    ///
+    /// # Errors
+    /// [`CallError`] as for any call, or if `json` is invalid, null or too large.
+    pub async fn set(&self, key: &str, json: &str) -> Result<(), CallError> {
+        self.call(key, SET_OPERATION, Bytes::copy_from_slice(json.as_bytes()), Resend::Once(None)).await
+    }
+
     /// Deletes the key's state and timer, and returns whether it had either. Its committed messages are still
     /// published. Runs in order with the key's turns.
     ///
@@ -93,6 +128,25 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] if `limit` is not 1 to 1,000, or the owner of any partition cannot be reached.
     pub async fn list(&self, prefix: &str, after: Option<&str>, limit: usize) -> Result<KeyPage, CallError> {
+        self.list_by(LIST_OPERATION, prefix, after, limit).await
+    }
+
+    /// Like [`StateClient::list`], for the keys whose timer, next consumed message or next published message has failed
+    /// on their current owner.
+    ///
+    /// # Errors
+    /// As [`StateClient::list`].
+    pub async fn list_failing(&self, prefix: &str, after: Option<&str>, limit: usize) -> Result<KeyPage, CallError> {
+        self.list_by(FAILING_OPERATION, prefix, after, limit).await
+    }
+
+    async fn list_by(
+        &self,
+        operation: &str,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<KeyPage, CallError> {
         if !(1..=LIST_LIMIT_MAX).contains(&limit) {
             return Err(
                 ServiceError::bad_request(format!("invalid limit {limit}: expected 1 to {LIST_LIMIT_MAX}")).into()
@@ -103,7 +157,7 @@ impl StateClient {
         let payload = &inspection::encode(&request)?;
 
         let list_partition =
-            |key: String| async move { self.call(&key, LIST_OPERATION, payload.clone(), Resend::Read).await };
+            |key: String| async move { self.call(&key, operation, payload.clone(), Resend::Read).await };
         let mut pages = stream::iter(self.key_per_partition()?).map(list_partition).buffered(CONCURRENT_PARTITIONS);
 
         let mut merged = KeyPage::default();
@@ -139,9 +193,25 @@ impl StateClient {
         payload: Bytes,
         resend: Resend,
     ) -> Result<T, CallError> {
-        let options = CallOptions { timeout: self.timeout, resend };
-        let reply = self.caller.call_with(Bytes::copy_from_slice(key.as_bytes()), operation, payload, options).await?;
+        Ok(inspection::decode(&self.request(key, operation, payload, resend).await?)?)
+    }
 
-        Ok(inspection::decode(&reply.payload)?)
+    pub(super) async fn request(
+        &self,
+        key: &str,
+        operation: &str,
+        payload: Bytes,
+        resend: Resend,
+    ) -> Result<Bytes, CallError> {
+        let options = CallOptions { timeout: self.timeout, resend };
+
+        match self.caller.call_with(Bytes::copy_from_slice(key.as_bytes()), operation, payload, options).await {
+            Ok(reply) => Ok(reply.payload),
+            Err(CallError::Service(error)) if Rejection::of(&error).is_unknown_state_command() => {
+                let message = "not executed: an owner runs a release without this command; upgrade all nodes";
+                Err(ServiceError::bad_request(message).into())
+            }
+            Err(error) => Err(error),
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use uuid::Uuid;
 
 use super::data::rows::{MarkRow, Row};
 use super::durability::{CommitRule, check_replicas, commit_wait};
@@ -92,6 +93,14 @@ impl PositionStore for StateConsumer {
         held.data.applied.check_import_finished().map_err(ServiceError::bad_request)?;
 
         Ok(held.data.applied.position.clone())
+    }
+
+    fn origin(&self, grant: &Grant) -> Result<Option<Uuid>, ServiceError> {
+        Ok(self.store.owned(grant)?.data.applied.origin)
+    }
+
+    fn set_origin(&self, grant: &Grant, origin: Uuid) -> Result<(), ServiceError> {
+        self.store.commit_rows(grant, vec![Row::Origin(origin)]).map(drop)
     }
 
     async fn mark_failed(&self, grant: &Grant, message: &StreamMessage) -> Result<bool, ServiceError> {

@@ -7,29 +7,27 @@
 //!
 //! The next handler may therefore see uncommitted state, but a caller never does. Start at `TurnExecutor::execute`.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::data::change::{FinishedTurn, TIMER_DELAY_MAX};
-use super::data::frozen::KeyItem;
+use super::data::ids::{self, PORTABLE_IDS};
 use super::data::partition::{KeyEntry, Timer};
 use super::data::replies::{CallIdentity, GENERATED_RETENTION};
-use super::data::rows::{MESSAGE_ID_HEADER, ReplyRow, remaining_ms};
+use super::data::rows::{ReplyRow, remaining_ms};
 use super::durability::{self, CommitRule};
-use super::full_reply::{CallerDetails, bare_outcome};
-use super::handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
-use super::inspection::{
-    self, DELETE_OPERATION, GET_OPERATION, IMPORT_OPERATION, ImportRequest, LIST_OPERATION, SKIP_OPERATION,
-    time_to_timer,
-};
+use super::full_reply::{CallerDetails, FullReply, bare_outcome};
+use super::handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
+use super::inspection::{self, time_to_timer};
+use super::recent_turns::RecentTurns;
 use super::stats::Counters;
 use super::store::StateStore;
-use super::subjects::{PublishRules, check_message_id, parse_message_id};
+use super::subjects::PublishRules;
 use super::turn::{TurnEffects, Update};
+use crate::node::{Ring, WeakRing};
 use crate::rpc::Rejection;
 use crate::service::{Form, Grant, Request, ServiceError};
 use crate::types::guard::{self, Guard};
@@ -55,7 +53,7 @@ struct Call {
 }
 
 /// How a call begins.
-enum CallStart {
+pub(super) enum CallStart {
     Replay(UncommittedOutcome),
     Run(KeyEntry),
 }
@@ -69,13 +67,12 @@ pub(super) struct TurnExecutor {
     pub(super) dedup_window: Duration,
     pub(super) rng: RandomSource,
     pub(super) counters: Counters,
+    pub(super) recent_turns: RecentTurns,
+    /// Set once the node has started.
+    pub(super) ring: OnceLock<WeakRing>,
 }
 
 impl TurnExecutor {
-    pub(super) fn is_read(&self, operation: &str) -> bool {
-        matches!(operation, GET_OPERATION | LIST_OPERATION) || self.handler.is_read(operation)
-    }
-
     /// Runs steps 1 to 3.
     ///
     /// # Errors
@@ -87,14 +84,8 @@ impl TurnExecutor {
     ) -> Result<UncommittedOutcome, ServiceError> {
         let key = parse_key(&request.key)?;
 
-        // An operator's request does not wait for a timer, because it may be meant to remove one that hangs.
-        match (request.operation.as_str(), request.form) {
-            (GET_OPERATION | LIST_OPERATION, Form::Native) => return self.inspect(grant, &key, &request),
-            (DELETE_OPERATION, Form::Native) => return self.delete(grant, key, &request),
-            (SKIP_OPERATION, Form::Native) => return self.skip_message(grant, key, &request),
-            (IMPORT_OPERATION, Form::Native) => return self.import(grant, key, &request).await,
-            (TIMER_OPERATION, Form::Native) => return self.fire_timer(grant, key, request.remaining).await,
-            _ => {}
+        if request.operation == TIMER_OPERATION && request.form == Form::Native {
+            return self.fire_timer(grant, key, request.remaining).await;
         }
 
         // A key whose queue is always full would starve its timer. `timer_task` retries and reports a failure.
@@ -148,26 +139,22 @@ impl TurnExecutor {
         let change_bytes = request.payload.len() + entry.state.as_deref().map_or(0, str::len);
         durability::admit_write(grant, self.commit_rule, change_bytes, request.remaining).await?;
 
-        let given_id = identity.map(|call| call.dedup.id);
-        let callers_id = given_id.filter(|id| !id.is_generated());
-        let attempt = match callers_id {
-            Some(id) => self.store.owned(grant)?.attempts.start(id),
-            None => 1,
-        };
+        let id = identity.map_or_else(|| RequestId::generate(&self.rng), |call| call.dedup.id);
+        let attempt = self.store.owned(grant)?.attempts.start(id);
 
-        let id = given_id.unwrap_or_else(|| RequestId::generate(&self.rng));
         let input = self.input(&key, id, attempt, entry, TurnEvent::Call(request, caller.headers));
-        let result = self.handler.run(input).await;
-        let finished = self.finish_call(grant, key, identity, result)?;
-
-        if let Some(id) = callers_id {
-            self.store.slot(grant.partition).lock().attempts.finish(id);
-        }
+        let finished = self.run_turn(grant, input, |result| self.finish_call(grant, key, identity, result)).await?;
+        self.store.slot(grant.partition).lock().attempts.finish(id);
 
         Ok(finished)
     }
 
-    fn begin_call(&self, grant: &Grant, key: &str, identity: Option<&CallIdentity>) -> Result<CallStart, ServiceError> {
+    pub(super) fn begin_call(
+        &self,
+        grant: &Grant,
+        key: &str,
+        identity: Option<&CallIdentity>,
+    ) -> Result<CallStart, ServiceError> {
         let held = self.store.owned(grant)?;
         let recorded = match identity {
             Some(call) if guard::holds(Guard::ReplayReplies) => held.data.replies.look_up(call)?,
@@ -183,7 +170,7 @@ impl TurnExecutor {
     }
 
     /// Commits the effects of a call, with its reply or rejection.
-    fn finish_call(
+    pub(super) fn finish_call(
         &self,
         grant: &Grant,
         key: Arc<str>,
@@ -191,10 +178,7 @@ impl TurnExecutor {
         result: Result<TurnOutput, ServiceError>,
     ) -> Result<UncommittedOutcome, ServiceError> {
         let (outcome, effects) = match result {
-            Ok(output) => {
-                self.check_output(&output)?;
-                (Ok(output.reply), output.effects)
-            }
+            Ok(output) => (Ok(output.reply), output.effects),
             Err(error) if is_rejection(&error) => (Err(error), TurnEffects::default()),
             Err(failure) => return Err(failure),
         };
@@ -206,7 +190,7 @@ impl TurnExecutor {
         Ok(UncommittedOutcome { outcome, version })
     }
 
-    fn reply_row(&self, call: CallIdentity, outcome: &Result<Bytes, ServiceError>) -> ReplyRow {
+    pub(super) fn reply_row(&self, call: CallIdentity, outcome: &Result<Bytes, ServiceError>) -> ReplyRow {
         let id = call.dedup.id;
         let retention = if id.is_generated() { GENERATED_RETENTION } else { self.dedup_window };
         let outcome = outcome.as_deref().map(Box::from).map_err(|rejection| Box::new(rejection.clone()));
@@ -223,21 +207,20 @@ impl TurnExecutor {
 
         let id = RequestId::generate(&self.rng);
         let input = self.input(&key, id, 1, entry, TurnEvent::Call(request, caller.headers));
-        let result = self.handler.run(input).await;
 
-        if let Ok(output) = &result {
-            self.check_output(output)?;
-
-            if has_effect(&output.effects, state.as_deref()) {
+        let finish = |result: Result<TurnOutput, ServiceError>| {
+            if result.as_ref().is_ok_and(|output| has_effect(&output.effects, state.as_deref())) {
                 return Err(ServiceError::internal(format!(
                     "nothing was changed: '{operation}' is declared as a read, but tried to change the state or timer, \
                      or to publish"
                 )));
             }
-        }
 
-        self.counters.calls.fetch_add(1, Ordering::Relaxed);
-        Ok(UncommittedOutcome { outcome: result.map(|output| output.reply), version })
+            self.counters.calls.fetch_add(1, Ordering::Relaxed);
+            Ok(UncommittedOutcome { outcome: result.map(|output| output.reply), version })
+        };
+
+        self.run_turn(grant, input, finish).await
     }
 
     async fn fire_timer(
@@ -257,12 +240,22 @@ impl TurnExecutor {
 
         let attempt = self.store.owned(grant)?.data.timers.start_turn(&key);
 
-        let name = format!("{}/{}/{}", grant.token.ring, grant.partition, timer.set_by);
-        let id = RequestId::from_u128(xxh3_128(name.as_bytes()));
-        let output = self.handler.run(self.input(&key, id, attempt, entry, TurnEvent::Timer)).await?;
-        self.check_output(&output)?;
+        let id = timer.identity.turn_id(grant);
+        let input = self.input(&key, id, attempt, entry, TurnEvent::Timer);
 
-        let mut effects = output.effects;
+        self.run_turn(grant, input, |result| self.finish_timer(grant, key, id, result?.effects)).await
+    }
+
+    fn finish_timer(
+        &self,
+        grant: &Grant,
+        key: Arc<str>,
+        id: RequestId,
+        mut effects: TurnEffects,
+    ) -> Result<UncommittedOutcome, ServiceError> {
+        self.identify_timer(id, &mut effects);
+        ids::identify_by_content(id, &key, &mut effects.messages);
+
         if effects.timer == Update::Keep {
             effects.timer = Update::Clear;
         }
@@ -280,190 +273,87 @@ impl TurnExecutor {
         request: &Request,
     ) -> Result<UncommittedOutcome, ServiceError> {
         let ticket = inspection::decode(&request.payload)?;
-        let (message, entry, version, mark) = {
+        let (message, id, entry, mark) = {
             let held = self.store.owned(grant)?;
             let message = held.offered_message(ticket)?;
 
-            (Arc::clone(message), held.data.entry(&key), held.data.version(), held.mark_for(message))
-        };
+            let mark = held.mark_for(message);
+            if mark.is_none() {
+                return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version: held.data.version() });
+            }
 
-        if mark.is_none() {
-            return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version });
-        }
+            let id = ids::message_turn_id(message, held.origin(grant));
+            (Arc::clone(message), id, held.data.entry(&key), mark)
+        };
 
         let change_bytes = message.payload.len() + entry.state.as_deref().map_or(0, str::len);
         durability::admit_write(grant, self.commit_rule, change_bytes, request.remaining).await?;
 
-        let identity = [message.timestamp_nanos.to_le_bytes(), message.sequence.to_le_bytes()];
-        let id = RequestId::from_u128(xxh3_128(identity.as_flattened()) ^ grant.token.ring.as_u128());
         let input = self.input(&key, id, message.attempt, entry, TurnEvent::Message(message));
-        let mut output = self.handler.run(input).await?;
-        self.check_output(&output)?;
 
-        // A rebuild of lost state repeats the turn at another version, and must publish with the same IDs.
-        for (index, published) in output.effects.messages.iter_mut().enumerate() {
-            published.headers.push((MESSAGE_ID_HEADER.to_owned(), format!("{id}.{index}")));
-        }
+        let finish = |result: Result<TurnOutput, ServiceError>| {
+            let mut effects = result?.effects;
+            self.identify_timer(id, &mut effects);
+            ids::identify_by_position(id, &mut effects.messages);
 
-        let held = self.store.owned(grant)?;
-        held.offered_message(ticket)?;
-        let version =
-            self.store.commit_to(held, grant, FinishedTurn { key, effects: output.effects, reply: None, mark })?;
+            let held = self.store.owned(grant)?;
+            held.offered_message(ticket)?;
+            let version = self.store.commit_to(held, grant, FinishedTurn { key, effects, reply: None, mark })?;
 
-        Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version })
-    }
-
-    fn inspect(&self, grant: &Grant, key: &str, request: &Request) -> Result<UncommittedOutcome, ServiceError> {
-        let now = self.store.clock.now();
-        let held = self.store.owned(grant)?;
-
-        let response = if request.operation == GET_OPERATION {
-            inspection::encode(&inspection::get(&held.data, key, now))?
-        } else {
-            let listing = inspection::decode(&request.payload)?;
-            inspection::encode(&inspection::list(&held.data, &listing, self.store.change_max_bytes, now))?
+            Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version })
         };
 
-        Ok(UncommittedOutcome { outcome: Ok(response), version: held.data.version() })
+        self.run_turn(grant, input, finish).await
     }
 
-    /// An operator's deletion is deduplicated like a call, because a late duplicate would delete newer state.
-    fn delete(&self, grant: &Grant, key: Arc<str>, request: &Request) -> Result<UncommittedOutcome, ServiceError> {
-        let discards_messages: bool = inspection::decode(&request.payload)?;
-        let identity = CallIdentity::of(request);
-
-        let entry = match self.begin_call(grant, &key, identity.as_ref())? {
-            CallStart::Replay(recorded) => return Ok(recorded),
-            CallStart::Run(entry) => entry,
-        };
-
-        durability::check_replicas(grant, self.commit_rule)?;
-
-        let has_messages = discards_messages && self.store.owned(grant)?.data.messages_of(&key).next().is_some();
-        let reply = inspection::encode(&(!entry.is_empty() || has_messages))?;
-        let effects =
-            TurnEffects { state: Update::Clear, timer: Update::Clear, discards_messages, ..TurnEffects::default() };
-
-        self.finish_call(grant, key, identity, Ok(TurnOutput { reply, effects }))
-    }
-
-    /// Only a message that has failed is discarded, because any other may be about to be stored. It is deduplicated
-    /// like a call.
-    fn skip_message(
+    /// Runs the handler, passes its result to `finish`, and adds the outcome to the key's recent turns.
+    async fn run_turn(
         &self,
         grant: &Grant,
-        key: Arc<str>,
-        request: &Request,
+        input: TurnInput,
+        finish: impl FnOnce(Result<TurnOutput, ServiceError>) -> Result<UncommittedOutcome, ServiceError>,
     ) -> Result<UncommittedOutcome, ServiceError> {
-        let identity = CallIdentity::of(request);
-        if let CallStart::Replay(recorded) = self.begin_call(grant, &key, identity.as_ref())? {
-            return Ok(recorded);
-        }
+        let id = input.id;
+        let is_timer = matches!(input.event, TurnEvent::Timer);
+        let running = self.recent_turns.begin(&input);
 
-        durability::check_replicas(grant, self.commit_rule)?;
+        let finished = match self.handler.run(input).await {
+            Ok(output) => self.check_output(&output).and_then(|()| finish(Ok(output))),
+            Err(TurnError::Failed(error)) => finish(Err(error)),
+            Err(TurnError::Interrupted(error)) => Err(deferred(error)),
+            Err(TurnError::NotStarted(error)) => {
+                let key = running.discard();
+                let mut held = self.store.slot(grant.partition).lock();
 
-        let held = self.store.owned(grant)?;
-        let skipped_message = held.data.messages_of(&key).next().filter(|id| held.failed_messages.contains(id));
-
-        if let Some(message) = skipped_message.and_then(|id| held.data.outbox().get(&id)) {
-            let subject = &message.content.subject;
-            let body = String::from_utf8_lossy(&message.content.body);
-
-            tracing::warn!(?key, ?subject, body = ?format!("{body:.1024}"), "skipping a message at an operator's request");
-        }
-
-        drop(held);
-
-        let reply = inspection::encode(&skipped_message.is_some())?;
-        let effects = TurnEffects { skipped_message, ..TurnEffects::default() };
-
-        self.finish_call(grant, key, identity, Ok(TurnOutput { reply, effects }))
-    }
-
-    /// Stores an exported state and timer, or adds an exported message. It is deduplicated like a call.
-    async fn import(
-        &self,
-        grant: &Grant,
-        key: Arc<str>,
-        request: &Request,
-    ) -> Result<UncommittedOutcome, ServiceError> {
-        let ImportRequest { item, overwrite } = inspection::decode(&request.payload)?;
-        let identity = CallIdentity::of(request);
-
-        let entry = match self.begin_call(grant, &key, identity.as_ref())? {
-            CallStart::Replay(recorded) => return Ok(recorded),
-            CallStart::Run(entry) => entry,
-        };
-
-        durability::admit_write(grant, self.commit_rule, request.payload.len(), request.remaining).await?;
-
-        let is_stored = match &item {
-            KeyItem::Entry { .. } => overwrite || entry.is_empty(),
-            KeyItem::Message { id, .. } => !self.is_queued(grant, &key, id.as_deref())?,
-        };
-
-        let effects = match is_stored {
-            true => self.effects_of(item).map_err(ServiceError::bad_request)?,
-            false => TurnEffects::default(),
-        };
-
-        let outcome = inspection::encode(&is_stored);
-        let reply = identity.map(|call| self.reply_row(call, &outcome));
-        let committed = self.store.commit(grant, FinishedTurn { key, effects, reply, mark: None });
-        let version = committed.map_err(|error| self.import_failure(grant, request.payload.len(), error))?;
-
-        Ok(UncommittedOutcome { outcome, version })
-    }
-
-    /// Whether the key has an unpublished message with this ID.
-    fn is_queued(&self, grant: &Grant, key: &str, wanted_id: Option<&str>) -> Result<bool, ServiceError> {
-        let Some(wanted_id) = wanted_id else { return Ok(false) };
-        let held = self.store.owned(grant)?;
-
-        let with_generated_id = parse_message_id(grant, wanted_id).and_then(|id| held.data.outbox().get(&id));
-        Ok(with_generated_id.is_some_and(|message| *message.key == *key) || held.data.has_message(key, wanted_id))
-    }
-
-    /// A partition that is full of state alone stays so, and the importer must not wait for room.
-    fn import_failure(&self, grant: &Grant, record_bytes: usize, error: ServiceError) -> ServiceError {
-        let Ok(usage) = self.store.owned(grant).map(|held| held.data.usage()) else { return error };
-
-        let has_temporary_data = usage.total_bytes() > usage.key_bytes;
-        let fits_beside_state = usage.key_bytes + record_bytes as u64 <= self.store.quota_bytes();
-
-        if error.code != ErrorCode::Overloaded.as_str() || has_temporary_data && fits_beside_state {
-            return error;
-        }
-
-        let message = format!(
-            "the record does not fit in partition {}, which uses {} of its quota of {} bytes; raise \
-             --state-quota on all nodes, or --memory if that is not set, and repeat the import",
-            grant.partition,
-            usage.key_bytes,
-            self.store.quota_bytes()
-        );
-
-        ServiceError::new(ErrorCode::TooLarge, message)
-    }
-
-    fn effects_of(&self, item: KeyItem) -> Result<TurnEffects, String> {
-        match item {
-            KeyItem::Entry { state, timer } => Ok(TurnEffects {
-                state: state.map_or(Update::Clear, Update::Set),
-                timer: timer.map_or(Update::Clear, |delay| Update::Set(delay.min(TIMER_DELAY_MAX))),
-                ..TurnEffects::default()
-            }),
-            KeyItem::Message { id, mut content } => {
-                self.publish_rules.check(&content)?;
-
-                if let Some(id) = id {
-                    check_message_id(&id)?;
-                    content.headers.push((MESSAGE_ID_HEADER.to_owned(), id));
+                match is_timer {
+                    true => held.data.timers.undo_turn(&key),
+                    false => held.attempts.undo(id),
                 }
 
-                Ok(TurnEffects { messages: vec![content], ..TurnEffects::default() })
+                return Err(deferred(error));
             }
+        };
+
+        running.end(error_code_of(&finished));
+        finished
+    }
+
+    /// Whether every member gives a timer the ID that is stored with it, and reads `Row::Origin`. Must not be called
+    /// under a partition's lock.
+    pub(super) fn has_portable_ids(&self) -> bool {
+        guard::holds(Guard::PortableIds) && self.ring().is_none_or(|ring| !ring.any_member_lacks(PORTABLE_IDS))
+    }
+
+    /// Gives a new timer an ID that follows from that of its turn.
+    fn identify_timer(&self, turn: RequestId, effects: &mut TurnEffects) {
+        if matches!(effects.timer, Update::Set(_)) && self.has_portable_ids() {
+            effects.timer_id = Some(ids::next_timer_id(turn));
         }
+    }
+
+    /// `None` while the node is starting or leaving.
+    pub(super) fn ring(&self) -> Option<Ring> {
+        self.ring.get()?.upgrade()
     }
 
     /// The key's entry, and the version that it depends on.
@@ -499,7 +389,21 @@ impl TurnExecutor {
     }
 }
 
-fn parse_key(key: &[u8]) -> Result<Arc<str>, ServiceError> {
+/// Makes the ring repeat the request.
+fn deferred(mut error: ServiceError) -> ServiceError {
+    Rejection::mark_deferred(&mut error);
+    error
+}
+
+/// `None` if the turn has succeeded.
+fn error_code_of(finished: &Result<UncommittedOutcome, ServiceError>) -> Option<String> {
+    match finished.as_ref().and_then(|finished| finished.outcome.as_ref()) {
+        Ok(reply) => Some(FullReply::decode(reply)?.rejection?.code),
+        Err(error) => Some(format!("{:.64}", error.code)),
+    }
+}
+
+pub(super) fn parse_key(key: &[u8]) -> Result<Arc<str>, ServiceError> {
     let invalid = || ServiceError::bad_request(format!("a key must be UTF-8 text of 1 to {KEY_MAX_BYTES} bytes"));
 
     if !(1..=KEY_MAX_BYTES).contains(&key.len()) {

@@ -85,10 +85,28 @@ pub(crate) struct TurnOutput {
     pub(crate) effects: TurnEffects,
 }
 
+/// Why a turn has no output. It has changed nothing.
+#[cfg_attr(not(feature = "cli"), expect(dead_code))]
+pub(crate) enum TurnError {
+    /// The caller gets this rejection or failure.
+    Failed(ServiceError),
+    /// The handler went down during the turn. The ring repeats it, and the caller gets this `unavailable` error only at
+    /// its deadline.
+    Interrupted(ServiceError),
+    /// Like `Interrupted`, but the turn did not reach the handler, and does not count as an attempt.
+    NotStarted(ServiceError),
+}
+
+impl From<ServiceError> for TurnError {
+    fn from(error: ServiceError) -> Self {
+        Self::Failed(error)
+    }
+}
+
 /// A handler whose states are JSON text.
 #[async_trait]
 pub(crate) trait RawHandler: Send + Sync + 'static {
-    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError>;
+    async fn run(&self, input: TurnInput) -> Result<TurnOutput, TurnError>;
 
     /// The operations for plain clients.
     fn operations(&self) -> Vec<&'static str>;
@@ -103,6 +121,9 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     fn unable_to_serve(&self) -> Option<String> {
         None
     }
+
+    /// Called when an operator has replaced or deleted the key's state.
+    fn on_repair(&self, _key: &str) {}
 
     /// How many timers the handler can take at once for now.
     fn timer_concurrency(&self) -> usize {
@@ -138,10 +159,10 @@ impl<H: StateHandler> TypedHandler<H> {
 
 #[async_trait]
 impl<H: StateHandler> RawHandler for TypedHandler<H> {
-    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
+    async fn run(&self, input: TurnInput) -> Result<TurnOutput, TurnError> {
         let result = AssertUnwindSafe(self.run_turn(input)).catch_unwind().await;
 
-        result.unwrap_or_else(|_| Err(ServiceError::internal("nothing was changed: the handler panicked")))
+        Ok(result.map_err(|_| ServiceError::internal("nothing was changed: the handler panicked"))??)
     }
 
     fn operations(&self) -> Vec<&'static str> {

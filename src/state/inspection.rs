@@ -1,7 +1,7 @@
-//! The internal operations with which operators read, list, delete and import state, and their messages. They are
+//! The internal operations with which operators read, list, change and import state, and their messages. They are
 //! encoded with postcard, so fields can only be appended.
 
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,15 +13,19 @@ use super::data::partition::{KeyEntry, PartitionState};
 use crate::service::ServiceError;
 use crate::types::{SharedSort, Time};
 
-/// Returns an `Option<KeyState>`.
+/// Returns an `Option<KeyState>`, extended by the JSON of the rest of a `KeyReport`.
 pub(super) const GET_OPERATION: &str = "$get";
 /// Takes a `ListRequest` for the partition of the call's key, and returns a `KeyPage`.
 pub(super) const LIST_OPERATION: &str = "$list";
+/// Like `LIST_OPERATION`, for the keys with a failing timer or message.
+pub(super) const FAILING_OPERATION: &str = "$failing";
+/// Takes the new state as JSON text.
+pub(super) const SET_OPERATION: &str = "$set";
 /// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
 pub(super) const DELETE_OPERATION: &str = "$delete";
 /// Returns whether the key had a message that could not be published.
 pub(super) const SKIP_OPERATION: &str = "$skip";
-/// Takes an `ImportRequest`, and returns false if the key keeps what it has.
+/// Takes an `ImportRequest`, extended by its timer's ID. Returns false if the key keeps what it has.
 pub(super) const IMPORT_OPERATION: &str = "$import";
 
 /// The size of a listed key apart from its name.
@@ -45,7 +49,7 @@ pub struct KeyState {
 pub struct KeySummary {
     /// The key.
     pub key: String,
-    /// The size of its state as JSON text. Zero if the key has only a timer.
+    /// The size of its state as JSON text. Zero if the key has no state.
     pub state_bytes: u64,
     /// The time until its timer fires, which is zero if it is overdue.
     pub timer: Option<Duration>,
@@ -84,6 +88,41 @@ pub(super) struct ListRequest {
     pub(super) limit: usize,
 }
 
+impl ListRequest {
+    /// The keys from the first one that may be listed.
+    pub(super) fn range(&self) -> (Bound<&str>, Bound<&str>) {
+        match &self.after {
+            Some(after) if *after >= self.prefix => (Excluded(after), Unbounded),
+            _ => (Included(&self.prefix), Unbounded),
+        }
+    }
+
+    /// Lists at least one of the entries in `range`, if there is one, and otherwise about `max_bytes` of them at most.
+    pub(super) fn page_of<'a>(
+        &self,
+        entries: impl Iterator<Item = (&'a str, KeyEntry)>,
+        max_bytes: usize,
+        now: Time,
+    ) -> KeyPage {
+        let mut page = KeyPage::default();
+        let mut bytes = 0;
+
+        for (key, entry) in entries.take_while(|(key, _)| key.starts_with(&self.prefix)) {
+            bytes += SUMMARY_OVERHEAD_BYTES + key.len();
+
+            if !page.keys.is_empty() && (page.keys.len() >= self.limit || bytes > max_bytes) {
+                page.has_more = true;
+                break;
+            }
+
+            let state_bytes = entry.state.as_deref().map_or(0, str::len) as u64;
+            page.keys.push(KeySummary { key: key.to_owned(), state_bytes, timer: time_to_timer(&entry, now) });
+        }
+
+        page
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ImportRequest {
     pub(super) item: KeyItem,
@@ -95,8 +134,21 @@ pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, ServiceError> {
 }
 
 pub(super) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, ServiceError> {
-    postcard::from_bytes(message)
-        .map_err(|error| ServiceError::bad_request(format!("not a message of a stateful ring: {error}")))
+    postcard::from_bytes(message).map_err(malformed)
+}
+
+/// Decodes a message and the `Option` that follows it. Older releases omit and ignore that extension.
+pub(super) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned>(
+    message: &[u8],
+) -> Result<(T, Option<E>), ServiceError> {
+    let (base, rest) = postcard::take_from_bytes(message).map_err(malformed)?;
+    let extension = if rest.is_empty() { None } else { decode(rest)? };
+
+    Ok((base, extension))
+}
+
+fn malformed(error: postcard::Error) -> ServiceError {
+    ServiceError::bad_request(format!("not a message of a stateful ring: {error}"))
 }
 
 pub(super) fn time_to_timer(entry: &KeyEntry, now: Time) -> Option<Duration> {
@@ -113,31 +165,4 @@ pub(super) fn get(partition: &PartitionState, key: &str, now: Time) -> Option<Ke
 
     let state = entry.state.as_deref().map(str::to_owned);
     Some(KeyState { state, timer: time_to_timer(&entry, now), pending_messages })
-}
-
-/// Lists at least one key, if there is one, and otherwise about `max_bytes` of them at most.
-pub(super) fn list(partition: &PartitionState, request: &ListRequest, max_bytes: usize, now: Time) -> KeyPage {
-    let prefix = request.prefix.as_str();
-    let start = match request.after.as_deref() {
-        Some(after) if after >= prefix => Excluded(after),
-        _ => Included(prefix),
-    };
-
-    let entries = partition.keys().range::<str, _>((start, Unbounded));
-    let mut page = KeyPage::default();
-    let mut bytes = 0;
-
-    for (key, entry) in entries.take_while(|(key, _)| key.starts_with(prefix)) {
-        bytes += SUMMARY_OVERHEAD_BYTES + key.len();
-
-        if !page.keys.is_empty() && (page.keys.len() >= request.limit || bytes > max_bytes) {
-            page.has_more = true;
-            break;
-        }
-
-        let state_bytes = entry.state.as_deref().map_or(0, str::len) as u64;
-        page.keys.push(KeySummary { key: key.to_string(), state_bytes, timer: time_to_timer(entry, now) });
-    }
-
-    page
 }

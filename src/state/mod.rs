@@ -35,8 +35,9 @@
 //! ```
 //!
 //! # Layout
-//! - The API: `builder` starts a node, `handler` and `turn` are what an application implements and uses, and `client`
-//!   reads, lists and deletes state with the messages in `inspection`.
+//! - The API: `builder` starts a node, and `handler` and `turn` are what an application implements and uses.
+//! - Operators: `client` sends the messages in `inspection`. The owner changes a key in `repair`, and reads it in
+//!   `queries`, whose `report` includes the `recent_turns`.
 //! - `backup` serves exports and imports, and `backup_client` requests them.
 //! - `data` has a partition's contents and their format.
 //! - Execution: `store` holds the partitions and commits changes, `executor` runs a turn, and `durability` says when
@@ -63,7 +64,13 @@ mod handler;
 mod in_memory;
 mod inspection;
 mod publisher;
+mod queries;
+mod recent_turns;
+mod repair;
+mod report;
 mod service;
+#[cfg(all(feature = "cli", feature = "guard-switches"))]
+mod simulated_backup;
 mod stats;
 mod store;
 mod streams;
@@ -90,10 +97,14 @@ pub(crate) use data::rows::OutgoingMessage;
 pub(crate) use full_reply::{FULL_REPLIES, FullReply, with_headers};
 pub use handler::StateHandler;
 #[cfg(feature = "cli")]
-pub(crate) use handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
+pub(crate) use handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
 pub use inspection::{KeyPage, KeyState, KeySummary};
+pub use report::{EventKind, KeyReport, TurnSummary, WaitingWork};
 #[cfg(feature = "cli")]
 pub(crate) use service::{STATE_KIND, StateService};
+#[cfg(all(feature = "cli", feature = "guard-switches"))]
+#[doc(hidden)]
+pub use simulated_backup::SimulatedBackup;
 #[cfg(feature = "cli")]
 pub(crate) use stats::StateStats;
 pub use turn::Turn;

@@ -123,9 +123,13 @@ fn first_messages(held: &HeldPartition, mut keys: BTreeSet<Arc<str>>) -> Batch {
 struct KeyOutcome {
     key: Arc<str>,
     stored: Vec<MessageId>,
-    failure: Option<String>,
-    /// The message that a stream did not accept.
-    rejected: Option<MessageId>,
+    failure: Option<FailedPublish>,
+}
+
+struct FailedPublish {
+    id: MessageId,
+    reason: String,
+    was_sent: bool,
 }
 
 pub(super) struct Publisher<'a> {
@@ -208,7 +212,9 @@ impl<'a> Publisher<'a> {
                 outbox.has_blocked_keys.notified().await;
             }
 
-            tokio::time::sleep(backoff.next_delay()).await;
+            let delay = backoff.next_delay();
+            outbox.slot.lock().publish_retry_at = self.executor.store.clock.now() + delay;
+            tokio::time::sleep(delay).await;
 
             let mut recovered = outbox.progress().blocked.clone();
             let messages = self.read_when_active(&outbox.grant, |held| first_messages(held, recovered.clone())).await;
@@ -222,7 +228,6 @@ impl<'a> Publisher<'a> {
 
             let is_stalled = outbox.unblock(&recovered);
             if !is_stalled && let Ok(mut held) = self.executor.store.owned(&outbox.grant) {
-                held.publish_failure = None;
                 held.failed_messages.clear();
             }
         }
@@ -246,9 +251,12 @@ impl<'a> Publisher<'a> {
                     .await
             }
             Err(reason) => {
-                let not_sent =
-                    |key| KeyOutcome { key, stored: Vec::new(), failure: Some(reason.clone()), rejected: None };
-                by_key.into_keys().map(not_sent).collect()
+                let not_sent = |key, id| {
+                    let failure = FailedPublish { id, reason: reason.clone(), was_sent: false };
+                    KeyOutcome { key, stored: Vec::new(), failure: Some(failure) }
+                };
+
+                by_key.into_iter().map(|(key, messages)| not_sent(key, messages[0].0)).collect()
             }
         };
 
@@ -264,7 +272,7 @@ impl<'a> Publisher<'a> {
         budget: &Semaphore,
     ) -> KeyOutcome {
         let grant = &outbox.grant;
-        let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None, rejected: None };
+        let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None };
 
         for (id, mut message) in messages {
             if message.own_id().is_none() {
@@ -279,7 +287,8 @@ impl<'a> Publisher<'a> {
             }
 
             if !grant.is_current() {
-                outcome.failure = Some("this node's lease has lapsed".to_owned());
+                let reason = "this node's lease has lapsed".to_owned();
+                outcome.failure = Some(FailedPublish { id, reason, was_sent: false });
                 break;
             }
 
@@ -289,8 +298,7 @@ impl<'a> Publisher<'a> {
             }
 
             if let Err(reason) = self.store_message(outbox, message).await {
-                outcome.failure = Some(reason);
-                outcome.rejected = Some(id);
+                outcome.failure = Some(FailedPublish { id, reason, was_sent: true });
                 break;
             }
 
@@ -319,15 +327,13 @@ impl<'a> Publisher<'a> {
         let TurnExecutor { store, counters, .. } = self.executor;
         let mut stored = Vec::new();
         let mut failed = Vec::new();
-        let mut rejected = Vec::new();
-        let mut last_failure = None;
+        let mut failures = Vec::new();
 
         for outcome in outcomes {
             stored.extend(outcome.stored);
-            rejected.extend(outcome.rejected);
 
-            if let Some(reason) = outcome.failure {
-                last_failure = Some(format!("a message of key '{:.64}' is not published: {reason:.300}", outcome.key));
+            if let Some(failure) = outcome.failure {
+                failures.push(failure);
                 counters.publish_failures.fetch_add(1, Ordering::Relaxed);
                 failed.push(outcome.key);
             }
@@ -340,17 +346,26 @@ impl<'a> Publisher<'a> {
             let _ = store.remove_messages(grant, &stored);
         }
 
-        if let Some(failure) = last_failure
+        if !failures.is_empty()
             && let Ok(mut held) = store.owned(grant)
         {
-            let HeldPartition { data, failed_messages, publish_failure, .. } = &mut *held;
-
-            failed_messages.retain(|id| data.outbox().contains_key(id));
-            failed_messages.extend(rejected);
-            *publish_failure = Some(failure);
+            record_failures(&mut held, failures);
         }
 
         failed
+    }
+}
+
+fn record_failures(held: &mut HeldPartition, failures: Vec<FailedPublish>) {
+    let HeldPartition { data, failed_messages, .. } = held;
+    failed_messages.retain(|id, _| data.outbox().contains_key(id));
+
+    for FailedPublish { id, reason, was_sent } in failures {
+        let recorded = failed_messages.entry(id).or_default();
+
+        recorded.attempts = recorded.attempts.saturating_add(1);
+        recorded.last_error = format!("{reason:.300}");
+        recorded.was_sent |= was_sent;
     }
 }
 

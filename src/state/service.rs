@@ -11,12 +11,13 @@ use futures::StreamExt;
 use futures::future::join_all;
 
 use super::backup::{self, CENSUS_OPERATION, EXPORT_OPERATION};
+use super::data::ids::PORTABLE_IDS;
 use super::durability::{CommitRule, commit_wait};
 use super::executor::{MESSAGE_OPERATION, TurnExecutor, UncommittedOutcome};
 use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
-use super::inspection::{GET_OPERATION, LIST_OPERATION};
 use super::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::stats::StateStats;
+use super::{queries, repair};
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
@@ -98,9 +99,17 @@ impl Service for StateService {
         // Nobody sees the outcome of a message. Its consumer waits for the position that follows it instead.
         let waits_for_commit = request.operation != MESSAGE_OPERATION && guard::holds(Guard::ReplyAfterCommit);
 
-        let executed = match backup::is_backup_request(&request) {
-            true => backup::execute(&self.executor, grant, &request, self.consumer.get().is_some()),
-            false => self.executor.execute(grant, request).await,
+        let consumer = self.consumer.get().map(Arc::as_ref);
+        let is_among = |operations: &[&str]| request.form == Form::Native && operations.contains(&&*request.operation);
+
+        let executed = if is_among(&backup::OPERATIONS) {
+            backup::execute(&self.executor, grant, &request, consumer.is_some())
+        } else if is_among(&queries::OPERATIONS) {
+            queries::execute(&self.executor, consumer, grant, &request)
+        } else if is_among(&repair::OPERATIONS) {
+            self.executor.repair(grant, &request).await
+        } else {
+            self.executor.execute(grant, request).await
         };
 
         match executed {
@@ -129,7 +138,9 @@ impl Service for StateService {
     fn only_reads(&self, operation: &str) -> bool {
         let (operation, _headers) = split_headers(operation);
 
-        matches!(operation, CENSUS_OPERATION | EXPORT_OPERATION) || self.executor.is_read(operation)
+        matches!(operation, CENSUS_OPERATION | EXPORT_OPERATION)
+            || queries::OPERATIONS.contains(&operation)
+            || self.executor.handler.is_read(operation)
     }
 
     fn replicates(&self) -> bool {
@@ -205,7 +216,7 @@ impl Service for StateService {
 impl KeyQueueHooks for StateService {
     /// An operator must be able to inspect a key whose handler hangs.
     fn skips_queue(&self, operation: &str) -> bool {
-        matches!(operation, GET_OPERATION | LIST_OPERATION)
+        queries::OPERATIONS.contains(&operation)
     }
 
     fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool {
@@ -238,7 +249,8 @@ impl PlainHeaders for StateService {
 
 impl MembershipHooks for StateService {
     fn labels(&self) -> Vec<String> {
-        let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes), FULL_REPLIES.to_owned()];
+        let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)];
+        labels.extend([FULL_REPLIES, PORTABLE_IDS].map(str::to_owned));
         labels.extend(self.settings_label.clone());
 
         labels
@@ -298,7 +310,7 @@ mod tests {
     }
 
     fn chunk_with_timer(key: &str) -> Bytes {
-        let timer = TimerRow { remaining_ms: 60_000, set_by: Version::default() };
+        let timer = TimerRow { remaining_ms: 60_000, identity: Default::default() };
         rows::encode(&[Row::Timer { key: key.into(), timer: Some(timer) }]).unwrap()
     }
 

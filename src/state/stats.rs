@@ -1,14 +1,19 @@
 //! The statistics of a stateful node, for metrics, alerts and the web UI.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use serde::Serialize;
 
+use super::data::partition::PartitionState;
 use super::store::StateStore;
 use crate::health::Vitals;
+use crate::types::{PartitionId, Time};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
+/// So does one that has dropped replies within this time.
+const DROPPED_REPLIES_ALERT_TIME: Duration = Duration::from_secs(60);
 
 /// Events since the process started.
 #[derive(Debug, Default)]
@@ -68,6 +73,9 @@ impl StateStats {
             ..Self::default()
         };
 
+        let now = store.clock.now();
+        let mut stall = store.oldest_departed_stall();
+
         for (partition, slot) in store.slots() {
             let held = slot.lock();
             let data = &held.data;
@@ -85,24 +93,18 @@ impl StateStats {
             stats.pending_messages += data.outbox().len() as u64;
             stats.replies += (data.replies.window(true).len() + data.replies.window(false).len()) as u64;
 
-            if stats.stall.is_none() {
-                stats.stall = held.publish_failure.clone().or_else(|| data.timers.describe_failure());
-            }
+            stall = stall.into_iter().chain(held.describe_stall()).min();
 
-            let usage = data.usage();
-            if usage.total_bytes() <= stats.fullest_partition_bytes {
-                continue;
-            }
-
-            stats.fullest_partition_bytes = usage.total_bytes();
-
-            if usage.total_bytes() >= stats.quota_bytes / 100 * QUOTA_ALERT_PERCENT {
+            let used_bytes = data.usage().total_bytes();
+            if used_bytes > stats.fullest_partition_bytes || stats.quota_pressure.is_none() {
                 stats.quota_pressure =
-                    Some(format!("partition {partition} uses {}", usage.describe(stats.quota_bytes)));
+                    describe_pressure(partition, data, stats.quota_bytes, now).or(stats.quota_pressure);
             }
+
+            stats.fullest_partition_bytes = stats.fullest_partition_bytes.max(used_bytes);
         }
 
-        stats.stall = stats.stall.or_else(|| store.stream_problem());
+        stats.stall = stall.map(|stall| stall.description).or_else(|| store.stream_problem());
         stats
     }
 
@@ -118,4 +120,15 @@ impl StateStats {
             ..Vitals::default()
         }
     }
+}
+
+fn describe_pressure(partition: PartitionId, data: &PartitionState, quota_bytes: u64, now: Time) -> Option<String> {
+    let usage = data.usage();
+    let drops_replies = data.replies.freed_at.is_some_and(|time| now.since(time) < DROPPED_REPLIES_ALERT_TIME);
+    if !drops_replies && usage.total_bytes() < quota_bytes / 100 * QUOTA_ALERT_PERCENT {
+        return None;
+    }
+
+    let consequence = if drops_replies { ", and drops replies after a minute" } else { "" };
+    Some(format!("partition {partition} uses {}{consequence}; {}", usage.describe(quota_bytes), usage.remedy()))
 }

@@ -1,7 +1,7 @@
 //! The partitions of one node, owned or replicated. An owner's change is checked, applied and appended to the
 //! replication log under its partition's lock. Start at `StateStore::commit`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::data::attempts::CallAttempts;
 use super::data::change::{FinishedTurn, PlannedChange};
@@ -17,7 +18,8 @@ use super::data::frozen::FrozenPartition;
 use super::data::partition::PartitionState;
 use super::data::rows::{self, MarkRow, MessageId, Row};
 use super::data::snapshot::SnapshotCursor;
-use super::data::timers::TimerQueue;
+use super::data::timers::{Stall, TimerQueue};
+use super::turn::Update;
 use crate::consumer::StreamMessage;
 use crate::service::{BoxError, Grant, ReplicatedChange, ServiceError};
 use crate::types::{Clock, Epoch, ErrorCode, PartitionCount, PartitionId, Time, Version};
@@ -29,6 +31,17 @@ const KEYS_FREED_INLINE_MAX: usize = 10_000;
 /// The number of exports that can read one partition at once, and how long the copy of one is kept without a request.
 const FROZEN_MAX: usize = 4;
 const FROZEN_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A node reports a stall for this long after the partition has left, which gives the next owner time to report it.
+const STALL_OVERLAP: Duration = Duration::from_secs(20);
+
+/// The attempts of this owner to publish one message.
+#[derive(Default)]
+pub(super) struct PublishFailure {
+    pub(super) attempts: u32,
+    pub(super) last_error: String,
+    /// Whether any attempt has got as far as sending it.
+    pub(super) was_sent: bool,
+}
 
 /// Identifies one attempt to handle a stream message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,10 +59,10 @@ pub(super) struct HeldPartition {
     pub(super) grant: Option<Grant>,
     /// Cancelled when the release of that grant begins.
     pub(super) releasing: CancellationToken,
-    /// Why the owner cannot publish some of the messages.
-    pub(super) publish_failure: Option<String>,
     /// The messages that the owner has failed to publish.
-    pub(super) failed_messages: BTreeSet<MessageId>,
+    pub(super) failed_messages: BTreeMap<MessageId, PublishFailure>,
+    /// When they are retried.
+    pub(super) publish_retry_at: Time,
     pub(super) attempts: CallAttempts,
     /// The stream messages that wait for their turns, or are in them.
     pub(super) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
@@ -64,6 +77,24 @@ impl HeldPartition {
     /// resume with the state that it handed off.
     pub(super) fn active_grant(&self) -> Option<&Grant> {
         self.grant.as_ref().filter(|grant| grant.has_started() && grant.is_current() && !self.releasing.is_cancelled())
+    }
+
+    /// The ID of the first ring in the series of exports and imports that has led to this one.
+    pub(super) fn origin(&self, grant: &Grant) -> Uuid {
+        self.data.applied.origin.unwrap_or(grant.token.ring)
+    }
+
+    /// The keys whose next message has failed and still waits, oldest message first.
+    pub(super) fn publish_failures(&self) -> impl Iterator<Item = (&str, &PublishFailure)> {
+        self.failed_messages.iter().filter_map(|(id, failure)| Some((&*self.data.outbox().get(id)?.key, failure)))
+    }
+
+    /// Describes a message or else a timer that keeps failing.
+    pub(super) fn describe_stall(&self) -> Option<Stall> {
+        let Some((key, failure)) = self.publish_failures().next() else { return self.data.timers.describe_failure() };
+
+        let description = format!("a message of key '{key:.64}' is not published: {}", failure.last_error);
+        Some(Stall { due_at: Time::ZERO, description })
     }
 
     /// `None` if the message has taken effect already.
@@ -162,6 +193,8 @@ pub(super) struct StateStore {
     pub(super) alarm: TimerAlarm,
     /// Why a stream that turns publish to is unfit for that.
     stream_problem: Mutex<Option<String>>,
+    /// The stalls of partitions that have left, each with the time until which it is reported.
+    departed_stalls: Mutex<Vec<(Stall, Time)>>,
 }
 
 impl StateStore {
@@ -179,6 +212,7 @@ impl StateStore {
             change_max_bytes,
             alarm: TimerAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() },
             stream_problem: Mutex::default(),
+            departed_stalls: Mutex::default(),
         }
     }
 
@@ -207,6 +241,14 @@ impl StateStore {
         *self.stream_problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 
+    fn departed_stalls(&self) -> MutexGuard<'_, Vec<(Stall, Time)>> {
+        self.departed_stalls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn oldest_departed_stall(&self) -> Option<Stall> {
+        self.departed_stalls().iter().map(|(stall, _)| stall).min().cloned()
+    }
+
     fn generated_replies_max_bytes(&self) -> u64 {
         self.quota_bytes() / GENERATED_REPLIES_DIVISOR
     }
@@ -227,8 +269,11 @@ impl StateStore {
     pub(super) fn release(&self, partition: PartitionId) {
         let mut held = self.slot(partition).lock();
 
+        if let Some(stall) = held.describe_stall() {
+            self.departed_stalls().push((stall, self.clock.now() + STALL_OVERLAP));
+        }
+
         held.grant = None;
-        held.publish_failure = None;
         held.failed_messages.clear();
         held.attempts = CallAttempts::default();
         held.data.timers.reset();
@@ -278,6 +323,7 @@ impl StateStore {
         turn: FinishedTurn,
     ) -> Result<Version, ServiceError> {
         let has_messages = !turn.effects.messages.is_empty();
+        let large_state = self.newly_large_state(&turn, &held.data);
 
         let change = PlannedChange::of(turn, &held.data, held.next_version(grant));
         if change.rows.is_empty() {
@@ -285,6 +331,8 @@ impl StateStore {
         }
 
         let body = self.encode(&change.rows)?;
+        let excess_bytes = change.excess_bytes(&held.data, self.quota_bytes());
+        self.free_replies(&mut held.data, excess_bytes);
         change.check_quota(grant.partition, &held.data, self.quota_bytes())?;
 
         let version = self.append(&mut held, grant, change.rows, body);
@@ -299,7 +347,32 @@ impl StateStore {
             self.slot(grant.partition).has_messages.notify_one();
         }
 
+        if let Some((key, bytes)) = large_state {
+            let limit_bytes = self.change_max_bytes;
+            tracing::warn!(
+                ?key,
+                bytes,
+                limit_bytes,
+                "a state is near its size limit; trim it, or split it between keys"
+            );
+        }
+
         Ok(version)
+    }
+
+    /// The key and the size of its state, if the turn takes that past three quarters of the limit.
+    fn newly_large_state(&self, turn: &FinishedTurn, data: &PartitionState) -> Option<(Arc<str>, usize)> {
+        let Update::Set(state) = &turn.effects.state else { return None };
+        let is_large = |state: &str| state.len() > self.change_max_bytes / 4 * 3;
+
+        let has_passed = is_large(state) && !data.entry(&turn.key).state.as_deref().is_some_and(is_large);
+        has_passed.then(|| (Arc::clone(&turn.key), state.len()))
+    }
+
+    fn free_replies(&self, data: &mut PartitionState, excess_bytes: u64) {
+        if excess_bytes > 0 {
+            data.replies.free(excess_bytes, self.clock.now());
+        }
     }
 
     /// Deletes messages that a stream has stored.
@@ -354,7 +427,12 @@ impl StateStore {
         encoded_at: Time,
     ) -> Result<(), BoxError> {
         let decoded = rows::decode(body)?;
-        self.slot(partition).lock().data.apply(decoded, version, encoded_at, self.generated_replies_max_bytes());
+        let data = &mut self.slot(partition).lock().data;
+        data.apply(decoded, version, encoded_at, self.generated_replies_max_bytes());
+
+        // The owner does not replicate the replies that it drops.
+        let excess_bytes = data.usage().total_bytes().saturating_sub(self.quota_bytes());
+        self.free_replies(data, excess_bytes);
 
         Ok(())
     }
@@ -404,8 +482,10 @@ impl StateStore {
         })
     }
 
-    /// Drops the replies whose retention has ended, and the copies of abandoned exports.
+    /// Drops the replies and stalls whose retention has ended, and the copies of abandoned exports.
     pub(super) fn expire(&self) {
+        self.departed_stalls().retain(|(_, until)| self.clock.now() < *until);
+
         for slot in &self.slots {
             let now = self.clock.now();
             let mut held = slot.lock();

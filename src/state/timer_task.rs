@@ -10,7 +10,6 @@ use futures::stream::FuturesUnordered;
 
 use super::data::timers::TimerQueue;
 use super::executor::{TIMER_OPERATION, TurnExecutor};
-use crate::node::WeakRing;
 use crate::types::{PartitionId, Throttle, Time};
 
 /// How soon a due timer is looked at again while its partition or the handler cannot take it.
@@ -64,7 +63,6 @@ impl TimerSchedule {
 
 pub(super) struct TimerTask<'a> {
     pub(super) executor: &'a TurnExecutor,
-    pub(super) ring: WeakRing,
     /// Maximum number of timers that are attempted at once.
     pub(super) concurrency: usize,
     /// The time limit of one attempt.
@@ -190,7 +188,7 @@ impl TimerTask<'_> {
 
     async fn attempt(&self, timer: DueTimer, warnings: &Throttle) -> AttemptEnd {
         let DueTimer { partition, key, queue } = timer;
-        let Some(ring) = self.ring.upgrade() else { return AttemptEnd { queue, retry_at: None } };
+        let Some(ring) = self.executor.ring() else { return AttemptEnd { queue, retry_at: None } };
 
         let result = ring.call(key.as_bytes(), TIMER_OPERATION, Bytes::new()).timeout(self.timeout).await;
         let failure = result.err().map(|error| error.to_string());

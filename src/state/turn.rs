@@ -27,6 +27,8 @@ pub(crate) struct TurnEffects {
     pub(crate) state: Update<Arc<str>>,
     /// The delay from the end of the turn.
     pub(crate) timer: Update<Duration>,
+    /// The ID of the new timer's turn, if it must not depend on this ring.
+    pub(crate) timer_id: Option<RequestId>,
     pub(crate) messages: Vec<OutgoingMessage>,
     /// Drops the key's earlier messages that are still unpublished. Only an operator does this.
     pub(crate) discards_messages: bool,

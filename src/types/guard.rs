@@ -379,6 +379,10 @@ guards! {
     ///
     /// Without it: a stream acknowledges a letter and discards it, or discards an earlier one.
     LetterHeld = "letter-held",
+    /// A restored ring gives the turns that it repeats their former IDs (`state::executor`).
+    ///
+    /// Without it: the messages of those turns are stored, and take effect, twice.
+    PortableIds = "portable-ids",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -142,6 +142,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::CompleteTakesOver, ByTest),
     (Guard::FetchExceptions, ByStreams),
     (Guard::LetterHeld, ByStreams),
+    (Guard::PortableIds, ByState),
 ];
 
 /// A seed that fails without the guards and passes with them.

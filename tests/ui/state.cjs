@@ -47,3 +47,26 @@ test("a stateful ring lists, shows and deletes state, and shows a failed worker"
   await shows(page, "#worker-table", /w1 down .* 0 w2 up 64/);
   await shows(page, "#occupancy", /^120 keys with state$/);
 });
+
+test("a stuck key is listed as failing, and shows its cause and its last turns", async (t) => {
+  const site = await Site.start(t);
+  const port = await freePort();
+  site.spawn("python3", ["tests/processes/workers/stateful/scripted.py"], { PORT: port, CONTROL: "tests/ui" });
+  const node = await site.node("w1", "sidecar", "--state", "--publish", "seen.*", "--worker", `http://127.0.0.1:${port}`);
+
+  const publish = [{ subject: "seen.<b>x</b>" }, { subject: "seen.y" }];
+  await node.json("/v1/call/add", { key: "healthy", by: 1 });
+  await node.json("/v1/call/respond", { key: "stuck", text: JSON.stringify({ state: 7, timer: 3600, publish }) });
+  await eventually(async () => assert.equal((await node.json("/v1/state?failing=true")).keys.length, 1));
+
+  const page = await site.open(node.url);
+  await page.check("#state-failing");
+  await page.click("#state-search button");
+  await shows(page, "#state-status", /^Found 1 key\.$/);
+
+  await page.click("#state-list tbody button");
+  await shows(page, "#state-waiting", /publish seen\.<b>x<\/b> and 1 more Failed attempts \d+ Last error .+ Next attempt/);
+  await shows(page, "#state-turns", /call respond 1 ok/);
+  assert.equal(await page.inputValue("#state-value"), "7");
+  await audit(page, "state-stuck");
+});

@@ -39,6 +39,9 @@ pub(in crate::cli) struct ExportArgs {
     /// Replace a file that has data even if the export has no keys
     #[arg(long)]
     allow_empty: bool,
+    /// Omit the IDs of stateful workers' turns, for an independent copy or for release 0.5 and earlier
+    #[arg(long)]
+    without_ids: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -84,7 +87,8 @@ async fn export(
     match connection.kind {
         RingKind::Cache => CacheSource::new(connection, prefix, &destination, counts).export(first_owners).await?,
         RingKind::State => {
-            StateSource::new(first_owners, connection, prefix, &destination, counts)?.export(first_owners).await?
+            let source = StateSource::new(first_owners, connection, prefix, !args.without_ids, &destination, counts)?;
+            source.export(first_owners).await?;
         }
     }
 

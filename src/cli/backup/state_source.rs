@@ -13,7 +13,7 @@ use super::first_owners::{FirstOwners, lost_data};
 use super::format::fields::wall_time;
 use super::format::state::{write_item, write_position};
 use crate::cli::common::exit::{CliError, Code};
-use crate::state::{ExportResponse, StateBackupClient, StateCensus};
+use crate::state::{ExportResponse, KeyItem, StateBackupClient, StateCensus};
 use crate::types::{KeyHash, PartitionId};
 
 const CONCURRENT_PARTITIONS: usize = 4;
@@ -22,7 +22,9 @@ const SPOOL_MEMORY_BYTES: usize = 1024 * 1024;
 const PARTITION_MAX_ATTEMPTS: usize = 5;
 
 struct SpooledPartition {
-    lines: SpooledTempFile,
+    /// The position and the messages. They come first, so that no imported timer publishes ahead of a message.
+    first_lines: SpooledTempFile,
+    entry_lines: SpooledTempFile,
     records: u64,
     has_position: bool,
 }
@@ -32,6 +34,7 @@ pub(super) struct StateSource<'a> {
     state: StateBackupClient,
     key_hash: KeyHash,
     prefix: &'a str,
+    writes_ids: bool,
     destination: &'a ExportFile,
     counts: &'a RecordCounts,
 }
@@ -41,6 +44,7 @@ impl<'a> StateSource<'a> {
         first_owners: &FirstOwners,
         connection: &'a RingConnection,
         prefix: &'a str,
+        writes_ids: bool,
         destination: &'a ExportFile,
         counts: &'a RecordCounts,
     ) -> Result<Self, CliError> {
@@ -48,7 +52,7 @@ impl<'a> StateSource<'a> {
         let key_hash =
             overview.key_hash.parse().map_err(|error| CliError::internal("cannot read the key hash", error))?;
 
-        Ok(Self { connection, state: connection.state()?, key_hash, prefix, destination, counts })
+        Ok(Self { connection, state: connection.state()?, key_hash, prefix, writes_ids, destination, counts })
     }
 
     pub(super) async fn export(&self, first_owners: &FirstOwners) -> Result<(), CliError> {
@@ -82,7 +86,8 @@ impl<'a> StateSource<'a> {
     async fn export_partition(&self, partition: PartitionId, census: StateCensus) -> Result<bool, CliError> {
         for _ in 0..PARTITION_MAX_ATTEMPTS {
             if let Some(spooled) = self.read_partition(partition, census).await? {
-                self.destination.append(spooled.lines).await?;
+                self.destination.append(spooled.first_lines).await?;
+                self.destination.append(spooled.entry_lines).await?;
                 self.counts.add(spooled.records);
                 self.counts.positions.set(self.counts.positions.get() + u64::from(spooled.has_position));
 
@@ -103,38 +108,51 @@ impl<'a> StateSource<'a> {
         let pacing = &self.connection.pacing;
         let spool_failure = |error| write_failure("a temporary file in TMPDIR", &error);
 
-        let lines = SpooledTempFile::new(SPOOL_MEMORY_BYTES);
-        let mut spooled = SpooledPartition { lines, records: 0, has_position: false };
+        let spool = || SpooledTempFile::new(SPOOL_MEMORY_BYTES);
+        let mut spooled =
+            SpooledPartition { first_lines: spool(), entry_lines: spool(), records: 0, has_position: false };
         let mut after = None;
 
         loop {
             let request =
                 move || pacing.measure(self.state.export_page(partition, census, self.prefix, after, pacing.bytes()));
-            let (progress, items, next) = match pacing.retry(request).await? {
+            let (progress, mut items, next) = match pacing.retry(request).await? {
                 ExportResponse::Page { progress, items, next } => (progress, items, next),
                 ExportResponse::Restart => return Ok(None),
                 ExportResponse::Lost => return Err(lost_data(partition)),
             };
 
-            let mut lines = Vec::new();
+            let mut first_lines = Vec::new();
+            let mut entry_lines = Vec::new();
+
             if let Some(progress) = progress {
+                let origin = self.writes_ids.then_some(progress.origin);
                 let position = progress.into_source(partition, self.connection.ring.partitions(), self.key_hash);
-                write_position(&mut lines, &position);
+                write_position(&mut first_lines, &position, origin);
 
                 spooled.records += 1;
                 spooled.has_position = true;
             }
 
+            if !self.writes_ids {
+                items.iter_mut().for_each(|(_, item)| item.set_timer_id(None));
+            }
+
             // Timers count from the response, so that none fires early.
             let received_at = wall_time();
-            items.iter().for_each(|(key, item)| write_item(&mut lines, key, item, received_at));
+            for (key, item) in &items {
+                let lines = if matches!(item, KeyItem::Entry { .. }) { &mut entry_lines } else { &mut first_lines };
+                write_item(lines, key, item, received_at);
+            }
 
-            spooled.lines.write_all(&lines).map_err(spool_failure)?;
+            spooled.first_lines.write_all(&first_lines).map_err(spool_failure)?;
+            spooled.entry_lines.write_all(&entry_lines).map_err(spool_failure)?;
             spooled.records += items.len() as u64;
 
             after = next;
             if after.is_none() {
-                spooled.lines.rewind().map_err(spool_failure)?;
+                spooled.first_lines.rewind().map_err(spool_failure)?;
+                spooled.entry_lines.rewind().map_err(spool_failure)?;
                 return Ok(Some(spooled));
             }
         }

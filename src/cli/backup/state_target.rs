@@ -4,6 +4,7 @@
 //! know that the import is unfinished, and do not consume.
 
 use std::collections::BTreeMap;
+use std::io::{self, Write as _};
 
 use super::connection::RingConnection;
 use super::format::fields::wall_time;
@@ -47,7 +48,7 @@ fn complete_positions(records: &[NumberedRecord<StateRecord>]) -> Result<Vec<Sou
     let mut positions = BTreeMap::new();
 
     for NumberedRecord { line, record, .. } in records {
-        let StateRecord::Position(position) = record else { continue };
+        let StateRecord::Position { position, .. } = record else { continue };
 
         let has_other_layout = positions.values().next().is_some_and(|first: &SourcePosition| {
             first.partitions != position.partitions || first.key_hash != position.key_hash
@@ -80,7 +81,21 @@ impl Target for StateTarget<'_> {
 
         let id = PositionImportId::new(&positions, self.prefix).map_err(|error| call_failure(error.into()))?;
         self.check_ring_accepts(&id).await?;
-        self.connection.query_all(|partition| self.state.import_positions(partition, &id, &positions)).await?;
+
+        let origin = keyless.iter().find_map(|numbered| match numbered.record {
+            StateRecord::Position { origin, .. } => origin,
+            _ => None,
+        });
+
+        let import = |partition| self.state.import_positions(partition, &id, &positions, origin);
+        let keeps_ids = self.connection.query_all(import).await?;
+
+        if keeps_ids.contains(&false) {
+            let cause =
+                if origin.is_some() { "a node runs release 0.5 or earlier" } else { "the file has no turn IDs" };
+            let _ =
+                writeln!(io::stderr(), "nats-ring: {cause}, so the turns since the export may publish under new IDs");
+        }
 
         self.import_id = Some(id);
         Ok(())

@@ -1,22 +1,25 @@
-//! The `state` command: lists, reads and deletes the state of stateful workers.
+//! The `state` command: lists, explains, repairs and deletes the state of stateful workers.
 
+use std::io::{self, IsTerminal, Write as _};
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::input::warn_if_pattern;
+use super::input::{parse_bytes, warn_if_pattern};
 use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, one_line};
 use crate::http::state_json;
-use crate::state::{STATE_KIND, StateClient};
+use crate::state::{EventKind, KeyReport, STATE_KIND, StateClient, TurnSummary, WaitingWork};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
   nats-ring state list --platform shop --prefix cart:
+  nats-ring state list --platform shop --failing
   nats-ring state get cart:7 --platform shop
   nats-ring state get cart:7 --platform shop --json | jq .timer
+  nats-ring state set cart:7 '{\"items\":[]}' --platform shop
   nats-ring state delete cart:7 --platform shop";
 
 const PAGE_KEYS: usize = 1000;
@@ -31,8 +34,10 @@ pub(in crate::cli) struct StateArgs {
 enum StateCommand {
     /// List the keys that have a state or a timer, in ascending order
     List(ListArgs),
-    /// Print a key's state; with --json, also its timer and unpublished messages
-    Get(KeyArgs),
+    /// Print a key's state, its last turns and the work that waits for it
+    Get(GetStateArgs),
+    /// Replace a key's state between two turns, and keep its timer
+    Set(SetStateArgs),
     /// Delete a key's state and timer
     Delete(DeleteArgs),
     /// Discard the message of a key that no stream accepts, and keep the key's state. After a timeout, a stream may
@@ -45,6 +50,9 @@ struct ListArgs {
     /// Select keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
+    /// Select keys with a timer or message that has failed and waits for a retry
+    #[arg(long)]
+    failing: bool,
     /// Maximum number of keys [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
@@ -61,6 +69,24 @@ struct KeyArgs {
 }
 
 #[derive(Args)]
+struct GetStateArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    /// Print turns and waiting work on standard error [default: on a terminal, or if the key is failing]
+    #[arg(long)]
+    explain: bool,
+}
+
+#[derive(Args)]
+struct SetStateArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    /// The new state, or - for standard input
+    #[arg(value_name = "JSON", allow_negative_numbers = true)]
+    state: String,
+}
+
+#[derive(Args)]
 struct DeleteArgs {
     #[command(flatten)]
     target: KeyArgs,
@@ -73,6 +99,7 @@ pub(in crate::cli) async fn run(args: StateArgs) -> CommandResult {
     match args.command {
         StateCommand::List(args) => list(args).await,
         StateCommand::Get(args) => get(args).await,
+        StateCommand::Set(args) => set(args).await,
         StateCommand::Delete(args) => delete(args).await,
         StateCommand::Skip(args) => skip(args).await,
     }
@@ -91,14 +118,18 @@ async fn connect(client: &ClientArgs) -> Result<StateClient, CliError> {
     Ok(StateClient::new(Arc::new(client.ring_client().await?)).with_timeout(client.timeout()))
 }
 
-async fn list(ListArgs { prefix, limit, client }: ListArgs) -> CommandResult {
+async fn list(ListArgs { prefix, failing, limit, client }: ListArgs) -> CommandResult {
     let state = connect(&client).await?;
     let mut output = client.output();
     let mut remaining = limit.unwrap_or(usize::MAX);
     let mut after = None;
 
     while remaining > 0 {
-        let page = state.list(prefix.as_deref().unwrap_or_default(), after.as_deref(), remaining.min(PAGE_KEYS)).await;
+        let start = prefix.as_deref().unwrap_or_default();
+        let page = match failing {
+            true => state.list_failing(start, after.as_deref(), remaining.min(PAGE_KEYS)).await,
+            false => state.list(start, after.as_deref(), remaining.min(PAGE_KEYS)).await,
+        };
         let mut page = page.map_err(call_failure)?;
 
         for summary in &page.keys {
@@ -123,17 +154,71 @@ async fn list(ListArgs { prefix, limit, client }: ListArgs) -> CommandResult {
     Ok(())
 }
 
-async fn get(KeyArgs { key, client }: KeyArgs) -> CommandResult {
-    let found = connect(&client).await?.get(&key).await.map_err(call_failure)?;
-    let found = found.ok_or_else(|| not_found(&key, &client))?;
+async fn get(GetStateArgs { target: KeyArgs { key, client }, explain }: GetStateArgs) -> CommandResult {
+    let report = connect(&client).await?.inspect(&key).await.map_err(call_failure)?;
     let mut output = client.output();
 
-    if output.json {
-        // Valid JSON has line breaks only between its tokens.
-        return output.line(&state_json::key_state(&key, &found).replace(['\r', '\n'], " "));
+    let is_of_interest = report.is_failing() || io::stdout().is_terminal();
+    if explain || (is_of_interest && !output.json) {
+        print_activity(&report);
     }
 
-    output.value(found.state.as_deref().unwrap_or("null"))
+    let document = state_json::key_report(&key, &report).ok_or_else(|| not_found(&key, &client))?;
+    if output.json {
+        // Valid JSON has line breaks only between its tokens.
+        return output.line(&document.replace(['\r', '\n'], " "));
+    }
+
+    output.value(report.held.and_then(|held| held.state).as_deref().unwrap_or("null"))
+}
+
+/// Standard output has only the state, because scripts read it.
+fn print_activity(report: &KeyReport) {
+    let turns = report.turns.iter().rev().map(describe_turn);
+    let waiting = report.waiting.iter().map(describe_waiting);
+
+    for line in turns.chain(waiting) {
+        let _ = writeln!(io::stderr(), "{}", one_line(&line));
+    }
+}
+
+fn describe_event(kind: EventKind, sequence: Option<u64>, name: Option<&str>) -> String {
+    let mut words = vec![format!("{kind:?}").to_lowercase()];
+    words.extend(sequence.map(|sequence| sequence.to_string()));
+    words.extend(name.map(str::to_owned));
+
+    words.join(" ")
+}
+
+fn describe_turn(turn: &TurnSummary) -> String {
+    let TurnSummary { attempt, outcome, age, duration, .. } = turn;
+    let event = describe_event(turn.kind, turn.sequence, turn.name.as_deref());
+
+    format!("turn     {event}, attempt {attempt}: {outcome} after {duration:.1?}, {age:.1?} ago")
+}
+
+fn describe_waiting(work: &WaitingWork) -> String {
+    let event = describe_event(work.kind, work.sequence, work.name.as_deref());
+    let behind = if work.count > 1 { format!(" and {} more", work.count - 1) } else { String::new() };
+    let when = if work.next_attempt.is_zero() { "now".to_owned() } else { format!("in {:.1?}", work.next_attempt) };
+
+    match &work.last_error {
+        Some(error) => format!("waiting  {event}{behind}: retry {when}; attempt {} failed: {error}", work.attempts),
+        None => format!("waiting  {event}{behind}: due {when}"),
+    }
+}
+
+async fn set(SetStateArgs { target: KeyArgs { key, client }, state }: SetStateArgs) -> CommandResult {
+    let state = String::from_utf8(parse_bytes(&state, io::stdin())?);
+    let state = state.map_err(|_| CliError::new(Code::Usage, "the state must be JSON in UTF-8"))?;
+
+    connect(&client).await?.set(&key, &state).await.map_err(call_failure)?;
+
+    let mut output = client.output();
+    match output.json {
+        true => output.document(&json!({ "key": key, "set": true })),
+        false => output.line(&format!("set the state of '{}' in ring '{}'", one_line(&key), client.platform)),
+    }
 }
 
 async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArgs) -> CommandResult {

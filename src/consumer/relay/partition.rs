@@ -7,10 +7,12 @@ use tokio::time::{sleep, timeout};
 
 use super::fetcher::{FetchedPartition, Fetcher};
 use super::position::StreamPosition;
+use super::position_store::PositionStore;
 use crate::consumer::context::PartitionContext;
 use crate::consumer::delivery::handle_until;
 use crate::service::BoxError;
 
+const ORIGIN_KEY: &str = "stream.origin";
 /// The time between two positions while messages finish. With state, each is a replicated change.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
@@ -49,7 +51,7 @@ pub(in crate::consumer) async fn run(context: &Arc<PartitionContext>, fetcher: &
 
 async fn load(context: &PartitionContext, fetcher: &Fetcher) -> Result<StreamPosition, BoxError> {
     let position = match &context.consumer.positions {
-        Some(store) => store.load(&context.grant)?,
+        Some(store) => load_with_origin(context, &**store).await?,
         None => context.consumer.bucket.read_position(&context.grant).await?,
     };
 
@@ -59,6 +61,22 @@ async fn load(context: &PartitionContext, fetcher: &Fetcher) -> Result<StreamPos
     }
 
     Ok(StreamPosition { selection, ..position })
+}
+
+/// The bucket has a copy of the origin, so that a partition that has lost its state is rebuilt with the same IDs.
+async fn load_with_origin(context: &PartitionContext, store: &dyn PositionStore) -> Result<StreamPosition, BoxError> {
+    let bucket = &context.consumer.bucket;
+    let position = store.load(&context.grant)?;
+
+    if let Some(origin) = store.origin(&context.grant)? {
+        bucket.update(ORIGIN_KEY, |stored| *stored = Some(origin)).await?;
+    } else if position == StreamPosition::default()
+        && let Some(origin) = bucket.read(ORIGIN_KEY).await?
+    {
+        store.set_origin(&context.grant, origin)?;
+    }
+
+    Ok(position)
 }
 
 /// Never returns.

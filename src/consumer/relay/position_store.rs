@@ -1,6 +1,7 @@
 //! The interface to a service that keeps the effects of the messages.
 
 use async_trait::async_trait;
+use uuid::Uuid;
 
 use super::position::StreamPosition;
 use crate::consumer::handler::StreamMessage;
@@ -13,6 +14,11 @@ pub(crate) trait PositionStore: Send + Sync + 'static {
 
     /// Stores the position after the effects so far, and waits until it would survive a failover.
     async fn commit(&self, grant: &Grant, position: &StreamPosition) -> Result<(), ServiceError>;
+
+    /// The ID of the ring whose consumption the partition continues, if its state was imported.
+    fn origin(&self, grant: &Grant) -> Result<Option<Uuid>, ServiceError>;
+
+    fn set_origin(&self, grant: &Grant, origin: Uuid) -> Result<(), ServiceError>;
 
     /// Records durably that a message must never take effect. From then on its attempts fail with [`AlreadyFailed`], on
     /// any owner, until its key moves on. Returns false if the message is finished already.

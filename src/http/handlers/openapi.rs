@@ -62,12 +62,18 @@ pub(in crate::http) fn stateful_document() -> Value {
     call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {} } });
 
     let limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
-    let parameters = json!([query("prefix", text()), limit, query("cursor", text())]);
+    let failing = query("failing", json!({ "type": "boolean" }));
+    let parameters = json!([query("prefix", text()), limit, query("cursor", text()), failing]);
     let list = json_operation("list_state", "List keys in order, page by page", parameters, &INPUT_ERRORS);
 
     let key = required("key", "path", "string");
     let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound]].concat();
-    let get = json_operation("get_state", "Read a key's state and timer", json!([key]), &codes);
+    let get = json_operation("get_state", "Read a key's state, waiting work and last turns", json!([key]), &codes);
+
+    let mut set = json_operation("set_state", "Replace a key's state, and keep its timer", json!([key]), &[]);
+    set["requestBody"] = json!({ "required": true, "content": { "application/json": {} } });
+    set["responses"] = errors(&[&COMMON_ERRORS[..], &INPUT_ERRORS].concat());
+    set["responses"]["204"] = json!({ "description": "Replaced" });
 
     let parameters = json!([key, query("purge", json!({ "type": "boolean" }))]);
     let mut delete = json_operation("delete_state", "Delete a key's state and timer", parameters, &codes);
@@ -76,7 +82,7 @@ pub(in crate::http) fn stateful_document() -> Value {
 
     let mut paths = sidecar_paths(&call);
     paths.insert("/v1/state".to_owned(), json!({ "get": list }));
-    paths.insert("/v1/state/{key}".to_owned(), json!({ "get": get, "delete": delete }));
+    paths.insert("/v1/state/{key}".to_owned(), json!({ "get": get, "put": set, "delete": delete }));
 
     document_with("A ring of stateful workers on NATS. Any sidecar accepts calls for any key.", paths)
 }

@@ -68,7 +68,7 @@ impl StatefulState {
     /// The operation with the parameter that it needs. An owner of release 0.4 rejects that, and does not execute it.
     fn routed_operation<'a>(&self, operation: &'a str, headers: &HeaderMap) -> Cow<'a, str> {
         let headers = self.passthrough.select_caller_headers(headers);
-        let takes_full_reply = self.passthrough.has_response_head() && self.ring.all_members_announce(FULL_REPLIES);
+        let takes_full_reply = self.passthrough.has_response_head() && !self.ring.any_member_lacks(FULL_REPLIES);
 
         if takes_full_reply || !headers.is_empty() {
             state::with_headers(operation, &headers).into()
@@ -162,14 +162,14 @@ fn json_response(body: impl IntoResponse) -> Response {
     ([(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], body).into_response()
 }
 
-/// `GET /v1/state?prefix=&limit=&cursor=`.
+/// `GET /v1/state?prefix=&limit=&cursor=&failing=`.
 pub(in crate::http) async fn list(
     State(state): State<Arc<StatefulState>>,
     principal: Principal,
     uri: Uri,
 ) -> Result<Json<Value>, ApiError> {
     let query = uri.query().unwrap_or_default();
-    reject_unknown(query, &["prefix", "limit", "cursor"])?;
+    reject_unknown(query, &["prefix", "limit", "cursor", "failing"])?;
 
     let prefix = parameter(query, "prefix")?.unwrap_or_default();
     principal.require_prefix(&prefix)?;
@@ -178,7 +178,12 @@ pub(in crate::http) async fn list(
     let limit = parameter(query, "limit")?.map_or(Ok(DEFAULT_LIST_LIMIT), |text| text.parse());
     let limit = limit.map_err(|_| ApiError::bad_request(r#"parameter "limit": expected a number from 1 to 1000"#))?;
 
-    let page = state.client.list(&prefix, cursor.as_deref(), limit).await.map_err(ServiceError::from)?;
+    let page = match bool_parameter(query, "failing")? {
+        true => state.client.list_failing(&prefix, cursor.as_deref(), limit).await,
+        false => state.client.list(&prefix, cursor.as_deref(), limit).await,
+    };
+
+    let page = page.map_err(ServiceError::from)?;
     let keys: Vec<Value> = page.keys.iter().map(state_json::summary).collect();
     let cursor = if page.has_more { page.keys.last().map(|last| &last.key) } else { None };
 
@@ -194,9 +199,30 @@ pub(in crate::http) async fn get(
     let key = key_of(&uri, &[])?;
     principal.require_key(key.as_bytes())?;
 
-    let found = state.client.get(&key).await.map_err(ServiceError::from)?.ok_or_else(no_state)?;
+    let report = state.client.inspect(&key).await.map_err(ServiceError::from)?;
 
-    Ok(json_response(state_json::key_state(&key, &found)))
+    state_json::key_report(&key, &report).map(json_response).ok_or_else(no_state)
+}
+
+/// `PUT /v1/state/{key}`.
+pub(in crate::http) async fn set(
+    State(state): State<Arc<StatefulState>>,
+    principal: Principal,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let body = state.body_reader.read(&headers, body).await?;
+    let key = key_of(&uri, &[])?;
+
+    principal.require_key(key.as_bytes())?;
+    reject_conditions(&headers)?;
+    reject_encoded(&headers)?;
+
+    let json = str::from_utf8(&body.bytes).map_err(|_| ApiError::bad_request("the state must be JSON in UTF-8"))?;
+    state.client.set(&key, json).await.map_err(ServiceError::from)?;
+
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// `DELETE /v1/state/{key}?purge=`.
@@ -208,11 +234,7 @@ pub(in crate::http) async fn delete(
 ) -> Result<StatusCode, ApiError> {
     let key = key_of(&uri, &["purge"])?;
     principal.require_key(key.as_bytes())?;
-
-    // Ignoring a condition would do what the client meant to prevent.
-    if let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
-        return Err(ApiError::bad_request(format!("header {name} is not supported: state has no versions")));
-    }
+    reject_conditions(&headers)?;
 
     let was_deleted = match bool_parameter(uri.query().unwrap_or_default(), "purge")? {
         true => state.client.purge(&key).await,
@@ -220,6 +242,14 @@ pub(in crate::http) async fn delete(
     };
 
     if was_deleted.map_err(ServiceError::from)? { Ok(StatusCode::NO_CONTENT) } else { Err(no_state()) }
+}
+
+/// Ignoring a condition would do what the client meant to prevent.
+fn reject_conditions(headers: &HeaderMap) -> Result<(), ApiError> {
+    match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
+        Some(name) => Err(ApiError::bad_request(format!("header {name} is not supported: state has no versions"))),
+        None => Ok(()),
+    }
 }
 
 /// The key in the path, or else in `?key=`. Rejects parameters other than `options`.

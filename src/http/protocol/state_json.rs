@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::state::{KeyState, KeySummary};
+use crate::state::{KeyReport, KeySummary, TurnSummary, WaitingWork};
 
 fn seconds(timer: Option<Duration>) -> Value {
     json!(timer.map(|remaining| remaining.as_millis() as f64 / 1000.0))
@@ -14,12 +14,47 @@ pub(crate) fn summary(summary: &KeySummary) -> Value {
     json!({ "key": summary.key, "state_bytes": summary.state_bytes, "timer": seconds(summary.timer) })
 }
 
-/// The state is inserted as text, so that its numbers are not rounded. The web UI relies on it being the last field.
-pub(crate) fn key_state(key: &str, found: &KeyState) -> String {
-    let key = Value::from(key);
-    let timer = seconds(found.timer);
-    let pending_messages = found.pending_messages;
-    let state = found.state.as_deref().unwrap_or("null");
+fn waiting_work(work: &WaitingWork) -> Value {
+    json!({
+        "kind": work.kind,
+        "name": work.name,
+        "sequence": work.sequence,
+        "count": work.count,
+        "attempts": work.attempts,
+        "last_error": work.last_error,
+        "next_attempt": seconds(Some(work.next_attempt)),
+    })
+}
 
-    format!(r#"{{"key":{key},"timer":{timer},"pending_messages":{pending_messages},"state":{state}}}"#)
+fn turn(turn: &TurnSummary) -> Value {
+    json!({
+        "kind": turn.kind,
+        "name": turn.name,
+        "sequence": turn.sequence,
+        "attempt": turn.attempt,
+        "outcome": turn.outcome,
+        "age": seconds(Some(turn.age)),
+        "duration": turn.duration.as_micros() as f64 / 1e6,
+    })
+}
+
+/// `None` if the key has no data and no failing work.
+///
+/// The state is inserted as text, so that its numbers are not rounded. The web UI relies on it being the last field.
+pub(crate) fn key_report(key: &str, report: &KeyReport) -> Option<String> {
+    let held = report.held.as_ref();
+    if held.is_none() && !report.is_failing() {
+        return None;
+    }
+
+    let key = Value::from(key);
+    let waiting = Value::from_iter(report.waiting.iter().map(waiting_work));
+    let turns = Value::from_iter(report.turns.iter().map(turn));
+
+    let timer = seconds(held.and_then(|held| held.timer));
+    let pending_messages = held.map_or(0, |held| held.pending_messages);
+    let state = held.and_then(|held| held.state.as_deref()).unwrap_or("null");
+    let data = format!(r#""timer":{timer},"pending_messages":{pending_messages},"state":{state}"#);
+
+    Some(format!(r#"{{"key":{key},"waiting":{waiting},"turns":{turns},{data}}}"#))
 }

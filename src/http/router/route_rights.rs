@@ -47,7 +47,7 @@ impl RouteRights {
             ("DELETE", "/v1/keys") => (Write, CheckedByHandler),
             ("POST", "/v1/call/{operation}") => (Read, CheckedByHandler),
             ("GET", "/v1/state" | "/v1/state/" | "/v1/state/{*key}") => (Read, CheckedByHandler),
-            ("DELETE", "/v1/state/" | "/v1/state/{*key}") => (Admin, CheckedByHandler),
+            ("PUT" | "DELETE", "/v1/state/" | "/v1/state/{*key}") => (Admin, CheckedByHandler),
             ("GET", "/stats" | "/alerts" | "/journal") => (Read, All),
             ("GET", "/ring" | "/metrics" | "/v1/history" | "/v1/grant" | "/openapi.json") => (Read, Nothing),
             _ => (Admin, All),

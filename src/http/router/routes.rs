@@ -44,10 +44,11 @@ const ENDPOINTS: [&str; 14] = [
 #[cfg(feature = "cli")]
 const SIDECAR_ENDPOINTS: [&str; 2] = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
 #[cfg(feature = "cli")]
-const STATEFUL_ENDPOINTS: [&str; 4] = [
+const STATEFUL_ENDPOINTS: [&str; 5] = [
     "POST /v1/call/{operation}?key=&request_id=",
-    "GET /v1/state?prefix=&limit=&cursor=",
+    "GET /v1/state?prefix=&limit=&cursor=&failing=",
     "GET /v1/state/{key}",
+    "PUT /v1/state/{key}",
     "DELETE /v1/state/{key}?purge=",
 ];
 /// The endpoints that every node has.
@@ -135,7 +136,7 @@ pub(super) fn sidecar_routes(state: sidecar::SidecarState) -> Router {
 /// Like `sidecar_routes`, with `--state`.
 #[cfg(feature = "cli")]
 pub(super) fn stateful_routes(state: stateful::StatefulState) -> Router {
-    let key_methods = || get(stateful::get).delete(stateful::delete);
+    let key_methods = || get(stateful::get).put(stateful::set).delete(stateful::delete);
     let routes = Router::new()
         .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(stateful::call))
         .route("/v1/state", get(stateful::list))

@@ -502,10 +502,17 @@ impl Ring {
         self.shared_machine()?.lock().announces(&owner, label)
     }
 
-    /// Whether every member announces a [label](crate::Service::labels).
-    #[cfg(feature = "cli")]
-    pub(crate) fn all_members_announce(&self, label: &str) -> bool {
-        self.shared_machine().is_some_and(|machine| machine.lock().all_members_announce(label))
+    /// Whether a member is known to lack a [label](crate::Service::labels). A node that is starting knows no members,
+    /// and must not treat its first calls as those of an older release.
+    pub(crate) fn any_member_lacks(&self, label: &str) -> bool {
+        self.shared_machine().is_some_and(|machine| !machine.lock().all_members_announce(label))
+    }
+
+    /// The operations of the requests that wait for their key on this node, oldest first.
+    pub(crate) fn queued_operations(&self, key: &[u8]) -> Vec<String> {
+        let server = self.inner.router.server();
+
+        server.map(|server| server.queued_operations(self.partition_for(key), key)).unwrap_or_default()
     }
 
     /// The state machine of the current or last incarnation.

@@ -331,7 +331,6 @@ impl Machine {
     }
 
     /// Whether every member that has not left announces `label`.
-    #[cfg(feature = "cli")]
     pub(crate) fn all_members_announce(&self, label: &str) -> bool {
         let members = self.state.view.members_with_facts();
         let mut present = members.filter(|(_, seen, _)| seen.record.state != MemberState::Left);

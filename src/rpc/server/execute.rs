@@ -20,6 +20,7 @@ use futures::future::{BoxFuture, OptionFuture};
 
 use self::cutoff::Cutoff;
 use super::confirm::{Confirmation, premature_confirmation, unconfirmed_error};
+use super::deferral::{self, DEFERRAL_TIME_MIN};
 use super::delay::CallDelay;
 use super::execution::{BorrowedExecution, Execution, KeyPermit, LogWait, RoutedRequest, finished_within, panic_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
@@ -33,7 +34,7 @@ use super::{PartitionMode, Server};
 use crate::connect::BundledReply;
 use crate::rpc::trace::with_trace_context;
 use crate::rpc::wire::envelope::{BorrowedCallHead, begin_ok_reply};
-use crate::rpc::wire::{DEADLINE_PASSED, Message};
+use crate::rpc::wire::{DEADLINE_PASSED, Message, Rejection};
 use crate::service::{ExecutedNow, Form, Grant, Preparation, Request, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, PartitionId, Time, lazy_timeout};
@@ -374,6 +375,9 @@ impl Server {
             return self.await_preparation(preparation, job, remaining, span);
         }
 
+        let may_defer = permit.is_some() && self.parts.service.builtin_hooks().key_queue.is_some();
+        let retained_job = may_defer.then(|| Box::new(deferral::copy_of(&job, ResponseTarget::Nobody)));
+
         let Job { request, answer: target, deadline, .. } = job;
         let operation = request.operation.clone();
         let test_only_confirmation = premature_confirmation(execution.grant());
@@ -413,12 +417,23 @@ impl Server {
             cutoff.record(&self, self.now().since(started), finished.is_some());
         }
 
-        let outcome = match finished {
+        let mut outcome = match finished {
             None if cutoff.is_some() => {
                 Err(Refusal::out_of_time("too little time was left after the wait for the key"))
             }
             finished => finished_within(limit, finished),
         };
+
+        if let Some(job) = retained_job
+            && let Ok((Err(error), _)) = &mut outcome
+            && Rejection::take_deferred_mark(error)
+            && deadline.since(self.now()) > DEFERRAL_TIME_MIN
+            && self.check_open().is_ok()
+        {
+            let resends = shared.map(|mut shared| shared.finish()).unwrap_or_default();
+            return deferral::requeue(&self, &job, deadline, target, resends);
+        }
+
         let logged = execution.logged();
 
         let pending = PendingResponse { execution, span, operation, target, shared, started, deadline };

@@ -27,6 +27,7 @@ use super::notice::Notice;
 use super::response::Refusal;
 use super::waiting::until_swept;
 use super::{PartitionMode, RequestSlot, Server};
+use crate::rpc::wire::Rejection;
 use crate::service::{Grant, Preparation, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, ErrorCode, PartitionId, Time, lazy_timeout};
@@ -327,6 +328,9 @@ pub(super) struct KeyPermit {
     key: Bytes,
 }
 
+/// How long a key runs nothing after the service has deferred one of its requests.
+pub(super) const DEFERRAL_PAUSE: Duration = Duration::from_millis(100);
+
 type Performing<'a> = BoxFuture<'a, (Result<Bytes, ServiceError>, Option<Preparation>)>;
 
 impl KeyPermit {
@@ -343,13 +347,25 @@ impl KeyPermit {
     pub(super) fn hold_during(self: Box<Self>, work: Performing<'_>) -> Performing<'_> {
         Box::pin(async move {
             let result = self.server.interrupt.run_until_cancelled(work).await;
-            drop(self);
+
+            match &result {
+                Some((Err(error), _)) if Rejection::of(error).is_deferred() => self.drop_after_pause(),
+                _ => drop(self),
+            }
 
             result.unwrap_or_else(|| {
                 let reason = "the node left the ring during the execution; outcome unknown";
                 (Err(ServiceError::new(ErrorCode::Unknown, reason)), None)
             })
         })
+    }
+
+    #[cold]
+    fn drop_after_pause(self: Box<Self>) {
+        Arc::clone(&self.server).spawn(async move {
+            tokio::time::sleep(DEFERRAL_PAUSE).await;
+            drop(self);
+        });
     }
 }
 

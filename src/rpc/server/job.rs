@@ -16,7 +16,7 @@ const WAITING_JOB_BYTES: usize = 2048;
 /// The room that writes must leave. Reads rarely wait, so they are served while writes that wait fill the share.
 const READ_ROOM_BYTES: usize = 16 * 1024;
 /// How long before its deadline a waiting request is rejected: time for the expiry check and the response.
-const EXPIRY_MARGIN: Duration = Duration::from_millis(200);
+pub(super) const EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 
 /// A request awaiting execution, with its routing data.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! but only while the partition is served: any change of its mode turns them into parked requests. Permits outlast such
 //! a change, so the limit also holds across an abandoned handoff.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::job::{Job, ParkedJob, waiting_bytes};
 use super::response::Refusal;
+use crate::service::Service;
 use crate::types::{AdmissionBudget, BudgetPermit};
 
 /// One key may have this fraction of the requests that may wait for its partition.
@@ -44,6 +45,15 @@ pub(super) struct QueuedJob {
     /// Whether the service knew, when the job was queued, that no attempt of its call had been executed. That stays
     /// true while it waits, because no resend can overtake it.
     pub(super) is_unexecuted: bool,
+}
+
+impl QueuedJob {
+    pub(super) fn new(job: Job, memory: Option<BudgetPermit>, service: &dyn Service) -> Self {
+        let hooks = service.builtin_hooks().key_queue;
+        let is_unexecuted = hooks.is_some_and(|hooks| hooks.is_unexecuted(job.partition, &job.request));
+
+        Self { job, memory, is_unexecuted }
+    }
 }
 
 impl KeyQueue {
@@ -102,10 +112,32 @@ impl KeyQueues {
 
     /// Adds the job to the queue of its key, which must be busy.
     pub(super) fn push(&mut self, queued: QueuedJob) {
-        let queue = self.keys.entry(queued.job.request.key.clone()).or_default();
-        queue.waiting_bytes += queued_bytes(&queued.job);
-        queue.waiting.push_back(queued);
+        self.count_in(&queued.job).push_back(queued);
+    }
+
+    /// Like `push`, ahead of the key's other requests.
+    pub(super) fn push_front(&mut self, queued: QueuedJob) {
+        self.count_in(&queued.job).push_front(queued);
+    }
+
+    /// Counts the job as waiting, and returns the queue to add it to.
+    fn count_in(&mut self, job: &Job) -> &mut VecDeque<QueuedJob> {
+        let queue = self.keys.entry(job.request.key.clone()).or_default();
+        queue.waiting_bytes += queued_bytes(job);
         self.waiting += 1;
+
+        &mut queue.waiting
+    }
+
+    /// The operations of the key's waiting requests, without their resends.
+    pub(super) fn operations(&self, key: &[u8]) -> Vec<String> {
+        let Some(queue) = self.keys.get(key) else { return Vec::new() };
+        let mut seen = BTreeSet::new();
+
+        let requests = queue.waiting.iter().map(|queued| &queued.job.request);
+        let distinct = requests.filter(|request| request.once.is_none_or(|dedup| seen.insert(dedup.id)));
+
+        distinct.map(|request| request.operation.clone()).collect()
     }
 
     /// Takes the waiting requests that match, in the order of each key.

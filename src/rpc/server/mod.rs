@@ -12,6 +12,7 @@
 
 mod batch;
 mod confirm;
+mod deferral;
 mod delay;
 mod execute;
 mod execution;
@@ -468,12 +469,15 @@ impl Server {
             Err(rejection) => return DispatchDecision::Reject(job, rejection),
         };
 
-        let hooks = self.parts.service.builtin_hooks().key_queue;
-        let is_unexecuted = hooks.is_some_and(|hooks| hooks.is_unexecuted(job.partition, &job.request));
-        queues.push(QueuedJob { job, memory, is_unexecuted });
+        queues.push(QueuedJob::new(job, memory, &*self.parts.service));
 
         self.request_parked.notify_one();
         DispatchDecision::Parked
+    }
+
+    /// The operations of the key's waiting requests, oldest first.
+    pub(crate) fn queued_operations(&self, partition: PartitionId, key: &[u8]) -> Vec<String> {
+        self.slot(partition).map(|slot| slot.keys.operations(key)).unwrap_or_default()
     }
 
     /// Starts the key's waiting requests until its limit is reached or none is left.

@@ -9,6 +9,8 @@ use crate::types::ErrorCode;
 
 /// Ends the message of a rejection that holds for every attempt of the request.
 const FINAL_SUFFIX: &str = "; no other attempt was or will be executed";
+/// Ends the message of a request that the owner should repeat. It is removed before the error leaves the node.
+const DEFERRED_SUFFIX: &str = "\0deferred";
 const NOT_EXECUTED_PREFIX: &str = "not executed: ";
 /// Part of the message for a cache command that the owner cannot decode.
 pub(crate) const UNKNOWN_COMMAND: &str = "unknown operation";
@@ -66,6 +68,25 @@ impl<'a> Rejection<'a> {
         }
     }
 
+    /// Asks this node's server to repeat the request until its deadline. The request must have changed nothing.
+    pub(crate) fn mark_deferred(error: &mut ServiceError) {
+        error.message.push_str(DEFERRED_SUFFIX);
+    }
+
+    pub(crate) fn is_deferred(self) -> bool {
+        self.code == Some(ErrorCode::Unavailable) && self.message.ends_with(DEFERRED_SUFFIX)
+    }
+
+    /// Undoes [`Self::mark_deferred`], and returns whether `error` had the mark.
+    pub(crate) fn take_deferred_mark(error: &mut ServiceError) -> bool {
+        let is_deferred = Rejection::of(error).is_deferred();
+        if is_deferred {
+            error.message.truncate(error.message.len() - DEFERRED_SUFFIX.len());
+        }
+
+        is_deferred
+    }
+
     pub(crate) fn scope(self) -> RejectionScope {
         match self.code {
             // A request ID that belongs to another request was just as invalid for the earlier attempts.
@@ -120,6 +141,13 @@ impl<'a> Rejection<'a> {
     /// Whether an older node rejected a cache command as unknown. Such a command was certainly not executed.
     pub(crate) fn is_unknown_command(self) -> bool {
         self.code == Some(ErrorCode::BadRequest) && self.message.contains(UNKNOWN_COMMAND)
+    }
+
+    /// Like [`Self::is_unknown_command`], for an operator's command to a stateful ring.
+    pub(crate) fn is_unknown_state_command(self) -> bool {
+        let is_from_library = self.code == Some(ErrorCode::BadRequest) && self.message.contains("'$' is reserved");
+
+        is_from_library || self.is_unknown_command()
     }
 
     /// Like [`Self::is_unknown_command`], for a command that is addressed to a whole partition.

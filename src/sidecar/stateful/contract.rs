@@ -50,8 +50,7 @@ pub(super) struct OfferedOperations {
 }
 
 impl OfferedOperations {
-    /// A worker that `consumes` a stream need not have operations.
-    pub(super) fn parse(body: &[u8], consumes: bool) -> Result<Self, String> {
+    pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
         let expected = r#"expected JSON such as {"operations":["add"]}"#;
         let mut offered: Self = parse_object(body).map_err(|reason| format!("{expected}: {reason}"))?;
 
@@ -62,10 +61,6 @@ impl OfferedOperations {
 
         if !offered.hooks.is_empty() {
             return Err(r#"the worker lists "hooks", which --state never calls: remove them, or the flag"#.to_owned());
-        }
-
-        if offered.operations.is_empty() && !consumes {
-            return Err(format!("{expected}, with at least one operation"));
         }
 
         Ok(offered)
@@ -418,19 +413,20 @@ mod tests {
 
     #[test]
     fn a_health_response_needs_valid_operations_and_no_hooks() {
-        let offered =
-            OfferedOperations::parse(br#"{"operations":["b","a"],"reads":["c","a"],"status":"ok"}"#, false).unwrap();
+        let offered = OfferedOperations::parse(br#"{"operations":["b","a"],"reads":["c","a"],"status":"ok"}"#).unwrap();
         assert_eq!(offered.operations, ["a", "b", "c"]);
+
+        for body in [r#"{"operations":null,"reads":null,"nulls":null}"#, r#"{"status":"ok"}"#] {
+            assert_eq!(OfferedOperations::parse(body.as_bytes()), Ok(OfferedOperations::default()));
+        }
 
         for (body, cause) in [
             ("ok", "expected JSON such as"),
             (r#"{"operations":["add"],"nulls":"skip"}"#, "expected `delete` or `ignore`"),
-            (r#"{"operations":null,"reads":null,"nulls":null}"#, "at least one operation"),
-            (r#"{"status":"ok"}"#, "at least one operation"),
             (r#"{"reads":["$get"]}"#, "invalid operation '$get'"),
             (r#"{"operations":["add"],"hooks":["own"]}"#, "never calls"),
         ] {
-            let error = OfferedOperations::parse(body.as_bytes(), false).unwrap_err();
+            let error = OfferedOperations::parse(body.as_bytes()).unwrap_err();
             assert!(error.contains(cause), "{body}: {error}");
         }
     }

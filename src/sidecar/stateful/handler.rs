@@ -13,10 +13,11 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 
 use super::contract::{Nulls, OfferedOperations, TurnResult, encode_request};
+use super::disconnects::{BrokenRequest, COINCIDENCE_TIME, RecentDisconnects};
 use super::response::TurnExchange;
 use super::timer_window::TimerWindow;
 use crate::consumer::StreamOptions;
@@ -24,14 +25,14 @@ use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::sidecar::contract::WorkerUrl;
-use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
+use crate::sidecar::pool::{ConnectionPool, ExchangeErrorKind, Reuse};
 use crate::sidecar::response::failure_of;
-use crate::sidecar::suspects::{CrashSuspects, Work};
+use crate::sidecar::suspects::{CrashSuspects, Evidence, Trial, Work, isolation_error};
 use crate::sidecar::worker::{
     PROBE_RESPONSE_MAX_BYTES, ProbeError, WorkerInstance, intern, is_server_at_its_limit, not_executed,
 };
 use crate::sidecar::{CallLimits, Passthrough};
-use crate::state::{FULL_REPLIES, RawHandler, TurnEvent, TurnInput, TurnOutput};
+use crate::state::{FULL_REPLIES, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
 use crate::types::{BootClock, Clock, ErrorCode, Time, lazy_timeout};
 
 const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
@@ -41,7 +42,22 @@ const RESPONSE_MAX_BYTES: usize = 1536 * 1024;
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 /// A health check that takes this long has waited in the worker's queue.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(25);
+/// A turn waits this long for its isolation. The ring then repeats it, without delaying a handoff.
+const ISOLATION_WAIT: Duration = Duration::from_millis(100);
+/// After a failed request, a health check that takes longer may have waited for a new process.
+const SURVIVAL_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
+/// The retries of requests that broke together are spread over this time, so that each can fail by itself.
+const RETRY_SPREAD_MS: u64 = 250;
+
+/// Why the worker has broken a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DisconnectCause {
+    /// The worker and its other requests are unharmed.
+    OwnRequest,
+    WorkerDown,
+    /// One of the worker's processes may have died.
+    Unclear,
+}
 
 /// The operations of the last valid health response.
 #[derive(Default)]
@@ -77,8 +93,9 @@ pub(crate) struct StatefulWorker {
     /// Whether the last health check timed out.
     is_behind: AtomicBool,
     timer_window: TimerWindow,
-    suspects: CrashSuspects,
-    /// Lasts until the worker counts as down. The turns that it has left unanswered may have made it hang.
+    suspects: Arc<CrashSuspects>,
+    disconnects: Mutex<RecentDisconnects>,
+    /// Lasts until the worker is restarted or counts as down.
     instance: Mutex<Arc<WorkerInstance>>,
     ring: OnceLock<WeakRing>,
     /// Why the worker counts as down.
@@ -105,16 +122,18 @@ impl StatefulWorker {
             has_responded: AtomicBool::new(false),
             is_behind: AtomicBool::new(false),
             timer_window: TimerWindow::default(),
-            suspects: CrashSuspects::default(),
+            suspects: Arc::default(),
+            disconnects: Mutex::default(),
             instance: Mutex::default(),
             ring: OnceLock::new(),
             failure: Mutex::default(),
         }
     }
 
-    /// Lets the worker see what the other members announce.
+    /// Lets the worker see what the other members announce, and exchange crash counts with them.
     pub(crate) fn set_ring(&self, ring: &Ring) {
         self.ring.get_or_init(|| ring.downgrade());
+        Arc::clone(&self.suspects).share_with(ring);
     }
 
     fn known_operations(&self) -> RwLockReadGuard<'_, KnownOperations> {
@@ -129,10 +148,20 @@ impl StatefulWorker {
         self.instance.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn disconnects(&self) -> MutexGuard<'_, RecentDisconnects> {
+        self.disconnects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that the worker has failed. The turns that it has left unanswered may be the cause.
+    pub(super) fn end_instance(&self, reason: &str) {
+        std::mem::take(&mut *self.instance()).fail(reason);
+        self.suspects.blame_unanswered();
+    }
+
     /// Marks the worker as down, or with `None` as up. Returns whether it was down before.
     pub(super) fn set_failure(&self, reason: Option<String>) -> bool {
         if let Some(reason) = &reason {
-            std::mem::take(&mut *self.instance()).fail(reason);
+            self.end_instance(reason);
         }
 
         std::mem::replace(&mut *self.failure(), reason).is_some()
@@ -183,7 +212,7 @@ impl StatefulWorker {
 
         match response.status() {
             status if status.is_success() => {
-                OfferedOperations::parse(response.body(), self.consumes).map_err(|reason| misconfigured(&reason))
+                OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))
             }
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 Err(misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#))
@@ -210,6 +239,14 @@ impl StatefulWorker {
 
     fn replace_operations(&self, offered: OfferedOperations) {
         tracing::info!(operations = offered.operations.join(", "), "the worker has listed its operations");
+
+        // This is no error, because a worker that only consumes runs without its stream during an import.
+        if offered.operations.is_empty() && !self.consumes {
+            tracing::warn!(
+                r#"the worker gets no calls or messages: list "operations" in its /health, or add --consume"#
+            );
+        }
+
         let all = offered.operations.into_iter().map(intern).collect();
         let reads = offered.reads.into_iter().map(intern).collect();
 
@@ -218,28 +255,32 @@ impl StatefulWorker {
         *self.operations.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
-    /// Waits for up to `patience` before it sends the turn.
-    async fn run_turn(&self, input: &TurnInput, patience: Duration) -> Result<TurnOutput, ServiceError> {
-        let start_by = BootClock.now() + patience;
-        let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
-        let mut trial = self.suspects.admit(self.work_of(input), patience / 2).await?;
+    /// Waits for up to `patience` while the worker is busy.
+    async fn run_turn(&self, input: &TurnInput, patience: Duration) -> Result<TurnOutput, TurnError> {
+        let trial = self.suspects.admit(self.work_of(input), ISOLATION_WAIT).await?;
+        let trial = trial.ok_or_else(|| TurnError::NotStarted(isolation_error()))?;
+        self.check_ready(input)?;
 
         // A worker that the previous suspect has crashed still accepts connections for a moment.
-        if trial.is_suspect() {
-            Box::pin(self.wait_until_up(start_by)).await?;
+        if trial.is_suspect()
+            && let Ok(Err(error)) = Box::pin(timeout(patience / 2, self.get_health())).await
+        {
+            return Err(TurnError::NotStarted(not_executed(&format!("the worker is down: {error}"))));
         }
 
-        let reuse = if trial.is_suspect() { Reuse::Never } else { Reuse::Allowed };
-
-        trial.send_to(Arc::clone(&self.instance()));
-        let response = self.send(&path, &body, start_by, reuse).await;
-        trial.end_unnamed(response.as_ref().err());
-
-        let response = response.map_err(|error| report_crash(input, &path, error))?;
+        let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
+        let permit = self.acquire_permit(patience).await?;
+        let response = self.send(input, trial, &path, &body).await?;
+        drop(permit);
 
         // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
         if !matches!(response.status().as_u16(), 429 | 502..=504) {
             self.has_responded.store(true, Ordering::Relaxed);
+        }
+
+        // A worker that is starting or stopping responds with 503, and its proxy with 502.
+        if matches!(response.status().as_u16(), 502 | 503) && Box::pin(self.is_healthy_now()).await == Some(false) {
+            return Err(TurnError::Interrupted(not_executed(&failure_of(&response).message)));
         }
 
         self.read_exchange(input, &TurnExchange::new(path, body.len(), response)).await
@@ -248,28 +289,41 @@ impl StatefulWorker {
     fn work_of(&self, input: &TurnInput) -> Work {
         match &input.event {
             TurnEvent::Call(request, _) => Work::call(input.key.as_bytes(), &request.operation, &request.payload),
-            TurnEvent::Timer => Work::timer(input.id),
+            TurnEvent::Timer => Work::timer(input.key.as_bytes(), input.id),
             TurnEvent::Message(message) => Work::message(message, self.has_dead_letter),
         }
     }
 
-    /// A worker that is too busy to respond by `deadline` counts as up.
-    async fn wait_until_up(&self, deadline: Time) -> Result<(), ServiceError> {
-        while let Ok(Err(error)) = timeout(deadline.since(BootClock.now()), self.get_health()).await {
-            if BootClock.now() + RECONNECT_INTERVAL * 2 >= deadline {
-                return Err(not_executed(&format!("the worker is down: {error}")));
-            }
+    /// Fails while the worker is down, or behind with requests that have timed out.
+    fn check_ready(&self, input: &TurnInput) -> Result<(), TurnError> {
+        if let Some(error) = self.failure().as_deref().map(not_executed) {
+            // Timers and messages are retried anyway, and must leave their key free for an operator.
+            return Err(match input.event {
+                TurnEvent::Call(..) => TurnError::NotStarted(error),
+                TurnEvent::Timer | TurnEvent::Message(_) => TurnError::Failed(error),
+            });
+        }
 
-            sleep(RECONNECT_INTERVAL).await;
+        if self.is_behind.load(Ordering::Relaxed) {
+            self.pool.check_backlog()?;
         }
 
         Ok(())
     }
 
-    async fn read_exchange(&self, input: &TurnInput, exchange: &TurnExchange) -> Result<TurnOutput, ServiceError> {
+    async fn acquire_permit(&self, patience: Duration) -> Result<SemaphorePermit<'_>, ServiceError> {
+        let permit = lazy_timeout(patience, pin!(self.permits.acquire())).await;
+
+        permit.and_then(Result::ok).ok_or_else(|| {
+            let message = format!("not executed: the worker is busy with {} calls; retry later", self.limits.max_calls);
+            ServiceError::new(ErrorCode::Overloaded, message)
+        })
+    }
+
+    async fn read_exchange(&self, input: &TurnInput, exchange: &TurnExchange) -> Result<TurnOutput, TurnError> {
         let passthrough = self.passthrough_for(&input.event);
         if !exchange.is_success() {
-            return exchange.pass_error(passthrough);
+            return Ok(exchange.pass_error(passthrough)?);
         }
 
         // The worker may just have been replaced by one whose nulls must be ignored.
@@ -282,15 +336,15 @@ impl StatefulWorker {
         }
 
         match passthrough {
-            Some(passthrough) => exchange.pass_success(result?.output, passthrough),
+            Some(passthrough) => Ok(exchange.pass_success(result?.output, passthrough)?),
             None => Ok(result?.output),
         }
     }
 
-    async fn fetch_nulls(&self) -> Result<Nulls, ServiceError> {
+    async fn fetch_nulls(&self) -> Result<Nulls, TurnError> {
         let offered = self.get_health().await.and_then(|response| self.read_health(&response));
 
-        offered.map(|offered| offered.nulls).map_err(|error| not_executed(&error.to_string()))
+        offered.map(|offered| offered.nulls).map_err(|error| TurnError::Interrupted(not_executed(&error.to_string())))
     }
 
     /// `None` if the reply is only a body. An owner of release 0.4 would replay a full reply as if it were one.
@@ -299,48 +353,102 @@ impl StatefulWorker {
             return None;
         }
 
-        self.ring.get()?.upgrade()?.all_members_announce(FULL_REPLIES).then_some(&self.passthrough)
+        let ring = self.ring.get().and_then(WeakRing::upgrade);
+        let has_older_member = ring.is_some_and(|ring| ring.any_member_lacks(FULL_REPLIES));
+
+        (!has_older_member).then_some(&self.passthrough)
     }
 
-    /// Sends the request once the worker can take it. Waits for that until `start_by`, which covers a quick restart.
-    /// Fails with `unknown` if the worker breaks the connection, unless an earlier request on it may be the cause.
+    /// Exchanges the turn for a response of any status, and records whether the worker has survived it.
     async fn send(
         &self,
+        input: &TurnInput,
+        mut trial: Trial<'_>,
         path: &str,
         body: &Bytes,
-        start_by: Time,
-        mut reuse: Reuse,
-    ) -> Result<Response<Bytes>, ServiceError> {
-        let patience = start_by.since(BootClock.now());
-        let _permit = lazy_timeout(patience, pin!(self.permits.acquire())).await.ok_or_else(|| {
-            let limit = self.limits.max_calls;
-            ServiceError::new(
-                ErrorCode::Overloaded,
-                format!("not executed: the worker is busy with {limit} calls; retry later"),
-            )
-        })?;
+    ) -> Result<Response<Bytes>, TurnError> {
+        let mut reuse = if trial.is_suspect() { Reuse::Never } else { Reuse::Allowed };
 
         loop {
-            if let Some(reason) = self.failure().as_deref() {
-                return Err(not_executed(reason));
+            self.check_ready(input)?;
+
+            let request = self.request(path, body)?;
+            let instance = Arc::clone(&self.instance());
+            let sent_at = trial.send_to(Arc::clone(&instance));
+
+            let error = match self.pool.exchange_work(request, RESPONSE_MAX_BYTES, reuse).await {
+                Ok(response) => {
+                    trial.end(Evidence::Survived);
+                    return Ok(response);
+                }
+                Err(error) if error.kind == ExchangeErrorKind::NotSent => {
+                    trial.end(Evidence::NotSent);
+                    return Err(TurnError::NotStarted(not_executed(&error.reason)));
+                }
+                Err(error) if error.kind == ExchangeErrorKind::TooLarge => {
+                    trial.end(Evidence::Survived);
+                    let message = format!("nothing was changed: {}", error.reason);
+                    return Err(ServiceError::new(ErrorCode::TooLarge, message).into());
+                }
+                Err(error) => error,
+            };
+
+            let cause = Box::pin(self.find_disconnect_cause(&instance, sent_at)).await;
+
+            // An earlier request on the connection may have broken it.
+            if error.kind == ExchangeErrorKind::BrokenAfterReuse && cause != DisconnectCause::WorkerDown {
+                reuse = Reuse::Never;
+                continue;
             }
 
-            if self.is_behind.load(Ordering::Relaxed) {
-                self.pool.check_backlog()?;
-            }
-
-            match self.pool.exchange_work(self.request(path, body)?, RESPONSE_MAX_BYTES, reuse).await {
-                Ok(response) => return Ok(response),
-                Err(error) if error.kind == ExchangeErrorKind::NotSent && BootClock.now() < start_by => {
-                    sleep(RECONNECT_INTERVAL).await;
-                }
-                Err(error) if error.kind == ExchangeErrorKind::BrokenAfterReuse => {
-                    Box::pin(self.get_health()).await.map_err(|_| exchange_error(&error))?;
-                    reuse = Reuse::Never;
-                }
-                Err(error) => return Err(exchange_error(&error)),
-            }
+            tracing::warn!(key = ?input.key, path, reason = error.reason, "the worker failed during a turn");
+            return Err(Box::pin(self.end_broken_turn(input, trial, cause, &error.reason)).await);
         }
+    }
+
+    async fn find_disconnect_cause(&self, instance: &WorkerInstance, sent_at: Time) -> DisconnectCause {
+        let request = BrokenRequest { sent_at, broken_at: BootClock.now() };
+        self.disconnects().record(request);
+        sleep(COINCIDENCE_TIME).await;
+
+        let is_healthy = self.is_healthy_now().await;
+
+        if is_healthy == Some(false) || instance.failure().is_some() {
+            DisconnectCause::WorkerDown
+        } else if is_healthy == Some(true) && self.disconnects().is_only_victim(request) {
+            DisconnectCause::OwnRequest
+        } else {
+            DisconnectCause::Unclear
+        }
+    }
+
+    /// `None` if the worker is slow to respond.
+    async fn is_healthy_now(&self) -> Option<bool> {
+        let response = timeout(SURVIVAL_CHECK_TIMEOUT, self.get_health()).await.ok()?;
+
+        Some(response.is_ok_and(|response| !response.status().is_server_error()))
+    }
+
+    async fn end_broken_turn(
+        &self,
+        input: &TurnInput,
+        trial: Trial<'_>,
+        cause: DisconnectCause,
+        reason: &str,
+    ) -> TurnError {
+        // An isolated suspect has harmed no other request only because there was none.
+        if cause == DisconnectCause::OwnRequest && !trial.is_isolated() {
+            trial.end(Evidence::Survived);
+            return own_failure(input, reason);
+        }
+
+        trial.end(Evidence::Crashed);
+
+        if cause == DisconnectCause::Unclear {
+            sleep(Duration::from_millis(self.work_of(input).id.key_hash % RETRY_SPREAD_MS)).await;
+        }
+
+        TurnError::Interrupted(not_executed(reason))
     }
 
     fn request(&self, path: &str, body: &Bytes) -> Result<Request<Full<Bytes>>, ServiceError> {
@@ -355,26 +463,13 @@ impl StatefulWorker {
     }
 }
 
-fn exchange_error(error: &ExchangeError) -> ServiceError {
-    match error.kind {
-        ExchangeErrorKind::BadResponse | ExchangeErrorKind::BrokenAfterReuse => {
-            ServiceError::new(ErrorCode::Unknown, &error.reason)
-        }
-        ExchangeErrorKind::TooLarge => {
-            ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {}", error.reason))
-        }
-        _ => not_executed(&error.reason),
-    }
-}
-
-/// Logs a turn during which the worker failed. Such a turn has changed nothing.
-fn report_crash(input: &TurnInput, path: &str, error: ServiceError) -> ServiceError {
-    if error.code != ErrorCode::Unknown.as_str() {
-        return error;
-    }
-
-    tracing::warn!(key = ?input.key, path, reason = error.message, "the worker failed during a turn");
-    not_executed(&error.message)
+/// The error of a turn that got no response through its own fault.
+fn own_failure(input: &TurnInput, reason: &str) -> TurnError {
+    TurnError::Failed(match input.event {
+        // A retryable error would keep the message from being dead-lettered.
+        TurnEvent::Message(_) => ServiceError::internal(reason),
+        TurnEvent::Call(..) | TurnEvent::Timer => not_executed(reason),
+    })
 }
 
 fn deletes_by_null(result: &TurnResult, input: &TurnInput) -> bool {
@@ -383,7 +478,7 @@ fn deletes_by_null(result: &TurnResult, input: &TurnInput) -> bool {
 
 #[async_trait]
 impl RawHandler for StatefulWorker {
-    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
+    async fn run(&self, input: TurnInput) -> Result<TurnOutput, TurnError> {
         let limit = self.limits.timeout.saturating_sub(TIMEOUT_MARGIN);
         let remaining = match &input.event {
             TurnEvent::Call(request, _) => request.remaining.min(limit),
@@ -395,12 +490,7 @@ impl RawHandler for StatefulWorker {
         // Half of the caller's time is left for the worker.
         timeout(limit, self.run_turn(&input, remaining / 2)).await.unwrap_or_else(|_| {
             let reason = format!("the worker did not respond within {:?}", self.limits.timeout);
-
-            // A retryable error would keep a message that always hangs from being dead-lettered.
-            Err(match input.event {
-                TurnEvent::Message(_) => ServiceError::internal(reason),
-                TurnEvent::Call(..) | TurnEvent::Timer => not_executed(&reason),
-            })
+            Err(own_failure(&input, &reason))
         })
     }
 
@@ -423,6 +513,10 @@ impl RawHandler for StatefulWorker {
 
     fn unable_to_serve(&self) -> Option<String> {
         self.failure().clone()
+    }
+
+    fn on_repair(&self, key: &str) {
+        self.suspects.end_holds(key);
     }
 
     fn timer_concurrency(&self) -> usize {

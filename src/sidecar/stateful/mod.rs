@@ -3,9 +3,10 @@
 //!
 //! `contract` encodes a turn as a request, and decodes its result. `handler` sends those, `response` classifies the
 //! worker's responses, and `supervisor` checks the worker's health and restarts it. `timer_window` keeps a burst of
-//! timers from filling the worker's queue.
+//! timers from filling the worker's queue, and `disconnects` tells a handler's panic from a crash.
 
 mod contract;
+mod disconnects;
 mod handler;
 mod response;
 mod supervisor;

@@ -144,6 +144,7 @@ impl StatefulSupervisor {
 
     /// A failure to start shows as a worker that has exited.
     async fn restart(&mut self, delay: Duration, reason: &str) {
+        self.worker.end_instance(reason);
         self.record_unhealthy(delay, reason);
 
         let Some(process) = &mut self.process else { return };

@@ -33,6 +33,11 @@ impl CallAttempts {
         1
     }
 
+    /// Takes back an attempt that did not start after all.
+    pub(in crate::state) fn undo(&mut self, id: RequestId) {
+        self.counts.entry(id).and_modify(|count| *count = count.saturating_sub(1));
+    }
+
     /// Forgets a call that has an outcome.
     pub(in crate::state) fn finish(&mut self, id: RequestId) {
         if self.counts.remove(&id).is_some()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::ids::TimerIdentity;
 use super::partition::{KeyEntry, PartitionState, Timer, message_bytes};
 use super::replies::record_bytes;
 use super::rows::{MarkRow, MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
@@ -39,7 +40,7 @@ impl PlannedChange {
     pub(in crate::state) fn of(turn: FinishedTurn, partition: &PartitionState, version: Version) -> Self {
         let FinishedTurn { key, effects, reply, mark } = turn;
         let old_entry = partition.entry(&key);
-        let new_entry = updated_entry(&old_entry, &effects, version);
+        let new_entry = updated_entry(&old_entry, &effects);
         let mut rows = Vec::new();
         let mut added_bytes = 0;
 
@@ -49,7 +50,9 @@ impl PlannedChange {
 
         match effects.timer {
             Update::Set(delay) => {
-                let timer = TimerRow { remaining_ms: remaining_ms(delay), set_by: version };
+                let identity = effects.timer_id.map_or(TimerIdentity::set_by(version), TimerIdentity::with_turn_id);
+                let timer = TimerRow { remaining_ms: remaining_ms(delay), identity };
+
                 rows.push(Row::Timer { key: Arc::clone(&key), timer: Some(timer) });
             }
             Update::Clear if old_entry.timer.is_some() => rows.push(Row::Timer { key: Arc::clone(&key), timer: None }),
@@ -82,6 +85,23 @@ impl PlannedChange {
         Self { rows, old_key_bytes: old_entry.bytes(&key), new_key_bytes: new_entry.bytes(&key), added_bytes }
     }
 
+    /// The bytes that the change adds to the partition.
+    fn growth_bytes(&self) -> u64 {
+        (self.new_key_bytes + self.added_bytes).saturating_sub(self.old_key_bytes)
+    }
+
+    /// The bytes that the partition must free before it has room for the change.
+    pub(in crate::state) fn excess_bytes(&self, partition: &PartitionState, quota_bytes: u64) -> u64 {
+        if self.growth_bytes() == 0 {
+            return 0;
+        }
+
+        let is_shrinking = self.new_key_bytes < self.old_key_bytes;
+        let allowance = if is_shrinking { quota_bytes / SHRINKING_ALLOWANCE_DIVISOR } else { 0 };
+
+        (partition.usage().total_bytes() + self.growth_bytes()).saturating_sub(quota_bytes.saturating_add(allowance))
+    }
+
     /// Fails with `overloaded` if the change would grow the partition beyond its quota.
     pub(in crate::state) fn check_quota(
         &self,
@@ -89,21 +109,15 @@ impl PlannedChange {
         partition: &PartitionState,
         quota_bytes: u64,
     ) -> Result<(), ServiceError> {
-        let usage = partition.usage();
-        let old_total = usage.total_bytes();
-        let new_total = old_total - self.old_key_bytes + self.new_key_bytes + self.added_bytes;
-
-        let is_shrinking = self.new_key_bytes < self.old_key_bytes;
-        let allowance = if is_shrinking { quota_bytes / SHRINKING_ALLOWANCE_DIVISOR } else { 0 };
-
-        if new_total <= old_total.max(quota_bytes.saturating_add(allowance)) {
+        if self.excess_bytes(partition, quota_bytes) == 0 {
             return Ok(());
         }
 
+        let usage = partition.usage();
         let message = format!(
             "not executed: partition {id} has no room for {} more bytes, because it uses {}; {}, or raise the state \
              quota on all nodes",
-            new_total - old_total,
+            self.growth_bytes(),
             usage.describe(quota_bytes),
             usage.remedy()
         );
@@ -112,8 +126,8 @@ impl PlannedChange {
     }
 }
 
-/// The entry after the turn, apart from the time of a new timer.
-fn updated_entry(entry: &KeyEntry, effects: &TurnEffects, version: Version) -> KeyEntry {
+/// The entry after the turn, apart from the time and identity of a new timer.
+fn updated_entry(entry: &KeyEntry, effects: &TurnEffects) -> KeyEntry {
     let state = match &effects.state {
         Update::Keep => entry.state.clone(),
         Update::Set(state) => Some(Arc::clone(state)),
@@ -122,7 +136,7 @@ fn updated_entry(entry: &KeyEntry, effects: &TurnEffects, version: Version) -> K
 
     let timer = match effects.timer {
         Update::Keep => entry.timer,
-        Update::Set(_) => Some(Timer { due_at: Time::ZERO, set_by: version }),
+        Update::Set(_) => Some(Timer { due_at: Time::ZERO, identity: TimerIdentity::default() }),
         Update::Clear => None,
     };
 

@@ -12,7 +12,8 @@ use super::imported::LanePosition;
 use super::partition::{KeyEntry, PartitionState, message_bytes};
 use super::rows::{MessageId, OutgoingMessage, PendingMessage};
 use crate::consumer::StreamPosition;
-use crate::types::{Time, Version};
+use crate::service::Grant;
+use crate::types::{RequestId, Time, Version};
 
 /// A key's state and timer, or one of its unpublished messages.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,12 +23,30 @@ pub(crate) enum KeyItem {
         state: Option<Arc<str>>,
         /// The time until the timer fires.
         timer: Option<Duration>,
+        /// The ID of its turn. It travels after the message, where older releases ignore it.
+        #[serde(skip)]
+        timer_id: Option<RequestId>,
     },
     Message {
         /// Its `Nats-Msg-Id`, which is not among the headers.
         id: Option<String>,
         content: OutgoingMessage,
     },
+}
+
+impl KeyItem {
+    pub(in crate::state) fn timer_id(&self) -> Option<RequestId> {
+        match self {
+            Self::Entry { timer_id, .. } => *timer_id,
+            Self::Message { .. } => None,
+        }
+    }
+
+    pub(crate) fn set_timer_id(&mut self, id: Option<RequestId>) {
+        if let Self::Entry { timer_id, .. } = self {
+            *timer_id = id;
+        }
+    }
 }
 
 /// The states and message bodies are shared with the live data.
@@ -58,6 +77,7 @@ impl FrozenPartition {
     /// returns the start of the next page. `export_message` gives a message its ID.
     pub(in crate::state) fn page(
         &self,
+        grant: &Grant,
         prefix: &str,
         start: usize,
         max_bytes: usize,
@@ -71,7 +91,9 @@ impl FrozenPartition {
             let (key, item, item_bytes) = match self.keys.get(index) {
                 Some((key, entry)) => {
                     let timer = entry.timer.map(|timer| timer.due_at.since(now));
-                    (key, KeyItem::Entry { state: entry.state.clone(), timer }, entry.bytes(key))
+                    let timer_id = entry.timer.map(|timer| timer.identity.turn_id(grant));
+
+                    (key, KeyItem::Entry { state: entry.state.clone(), timer, timer_id }, entry.bytes(key))
                 }
                 None => {
                     let (id, message) = &self.messages[index - self.keys.len()];

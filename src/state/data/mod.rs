@@ -3,11 +3,12 @@
 //! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, its `timers` and its `replies`.
 //! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition. `stream` records
 //! which messages of a consumed stream have taken effect, here or in the ring from which the state was `imported`.
-//! `frozen` is a partition that is being exported. `attempts` counts the runs of calls.
+//! `frozen` is a partition that is being exported. `attempts` counts the runs of calls, and `ids` names turns.
 
 pub(super) mod attempts;
 pub(super) mod change;
 pub(super) mod frozen;
+pub(super) mod ids;
 pub(super) mod imported;
 pub(super) mod partition;
 pub(super) mod replies;

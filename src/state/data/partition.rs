@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::ids::TimerIdentity;
 use super::replies::Replies;
 use super::rows::{MessageId, PendingMessage, Row};
 use super::stream::AppliedMessages;
@@ -24,8 +25,7 @@ const HISTORY_MAX_EPOCHS: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::state) struct Timer {
     pub(in crate::state) due_at: Time,
-    /// The change that set the timer, which identifies it.
-    pub(in crate::state) set_by: Version,
+    pub(in crate::state) identity: TimerIdentity,
 }
 
 /// The data of a key. A key without a state and a timer is not stored.
@@ -196,7 +196,7 @@ impl PartitionState {
                 Row::Timer { key, timer } => {
                     let timer = timer.map(|row| Timer {
                         due_at: encoded_at + Duration::from_millis(row.remaining_ms),
-                        set_by: row.set_by,
+                        identity: row.identity,
                     });
 
                     self.replace_timer(key, timer);
@@ -210,6 +210,7 @@ impl PartitionState {
                 Row::Position(position) => self.applied.set_position(position),
                 Row::ImportedPosition(source) => self.applied.imported.insert(source, &self.applied.position),
                 Row::ImportStatus(status) => self.applied.import_status = Some(status),
+                Row::Origin(origin) => self.applied.origin = Some(origin),
                 Row::MessagesDiscarded { key } => {
                     let ids: Vec<MessageId> = self.messages_of(&key).collect();
                     ids.into_iter().for_each(|id| self.replace_message(id, None));

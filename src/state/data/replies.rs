@@ -3,7 +3,8 @@
 //! A *generated* request ID covers the ring's own retries of one call, so its reply is needed only briefly and may be
 //! dropped to save memory. Large replies are dropped before their IDs, because the IDs show that other calls have not
 //! been executed. A *caller's* ID can return at any time within the deduplication window. Its reply counts against the
-//! quota, and is never dropped early. Each replica drops replies by its own clock.
+//! quota. A full partition drops such replies once they are a minute old, but never their IDs. Each replica drops
+//! replies by its own clock.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -17,6 +18,8 @@ use crate::state::full_reply::FullReply;
 use crate::types::{DedupInfo, ErrorCode, InvalidRequestId, RequestId, Time};
 
 pub(in crate::state) const GENERATED_RETENTION: Duration = Duration::from_secs(60);
+/// Even a full partition retains the reply to a caller's ID for this long.
+const CALLERS_REPLY_RETENTION_MIN: Duration = Duration::from_secs(60);
 const GENERATED_RECORDS_MAX: usize = 8192;
 /// The memory of a record apart from its reply: its slots in the map and the queue, with their spare capacity.
 const RECORD_OVERHEAD_BYTES: u64 = 160;
@@ -98,6 +101,29 @@ struct ReplyRecord {
     outcome: Outcome,
 }
 
+impl ReplyRecord {
+    /// Replaces a large reply with an error, and returns the bytes that this frees.
+    fn drop_reply(&mut self) -> u64 {
+        let Ok(reply) = &self.outcome else { return 0 };
+
+        let bytes = record_bytes(&self.outcome);
+        if bytes <= BARE_RECORD_BYTES {
+            return 0;
+        }
+
+        // `answer_gone` would make a rejected call look like a successful one.
+        let reply_gone = || ServiceError::new(ErrorCode::AnswerGone, REPLY_GONE);
+        let bare = Err(Box::new(FullReply::rejection_in(reply).unwrap_or_else(reply_gone)));
+
+        let freed_bytes = bytes.saturating_sub(record_bytes(&bare));
+        if freed_bytes > 0 {
+            self.outcome = bare;
+        }
+
+        freed_bytes
+    }
+}
+
 /// The records of one kind of request ID.
 #[derive(Debug, Default)]
 pub(in crate::state) struct ReplyWindow {
@@ -173,24 +199,22 @@ impl ReplyWindow {
         }
     }
 
-    /// Drops the oldest large reply, except the newest record's, and retains its ID. Returns false if there is none.
-    fn drop_oldest_reply(&mut self) -> bool {
+    /// Drops the oldest large reply and retains its ID, if `may_drop` accepts its position and time. Returns whether it
+    /// did.
+    fn drop_oldest_reply(&mut self, may_drop: impl Fn(u64, Time) -> bool) -> bool {
         self.bare_until = self.bare_until.max(self.first_position);
 
-        while self.bare_until + 1 < self.end_position() {
-            let (id, _) = self.queue[(self.bare_until - self.first_position) as usize];
+        while let Some((id, _)) = self.queue.get((self.bare_until - self.first_position) as usize) {
+            let record = self.records.get_mut(id);
+            if record.as_ref().is_some_and(|record| !may_drop(self.bare_until, record.recorded_at)) {
+                break;
+            }
+
+            let freed_bytes = record.map_or(0, ReplyRecord::drop_reply);
+            self.bytes -= freed_bytes;
             self.bare_until += 1;
 
-            let Some(record) = self.records.get_mut(&id) else { continue };
-            let bytes = record_bytes(&record.outcome);
-
-            if let Ok(reply) = &record.outcome
-                && bytes > BARE_RECORD_BYTES
-            {
-                let reply_gone = || ServiceError::new(ErrorCode::AnswerGone, REPLY_GONE);
-                record.outcome = Err(Box::new(FullReply::rejection_in(reply).unwrap_or_else(reply_gone)));
-                self.bytes = self.bytes - bytes + record_bytes(&record.outcome);
-
+            if freed_bytes > 0 {
                 return true;
             }
         }
@@ -204,10 +228,12 @@ impl ReplyWindow {
             self.drop_oldest();
         }
 
+        let newest = self.end_position().saturating_sub(1);
+
         while self.bytes > max_bytes && self.len() > 1 {
             if self.len() as u64 * BARE_RECORD_BYTES > max_bytes / 2 {
                 self.drop_oldest();
-            } else if !self.drop_oldest_reply() {
+            } else if !self.drop_oldest_reply(|position, _| position < newest) {
                 break;
             }
         }
@@ -241,6 +267,8 @@ impl ReplyWindow {
 pub(in crate::state) struct Replies {
     generated: ReplyWindow,
     callers: ReplyWindow,
+    /// When the reply to a caller's ID was last dropped early.
+    pub(in crate::state) freed_at: Option<Time>,
 }
 
 impl Replies {
@@ -291,6 +319,16 @@ impl Replies {
     pub(in crate::state) fn insert(&mut self, row: ReplyRow, encoded_at: Time, generated_max_bytes: u64) {
         self.window_mut(row.id.is_generated()).insert(row, encoded_at);
         self.generated.shrink_to(generated_max_bytes);
+    }
+
+    /// Drops the oldest replies to callers' IDs until `bytes` are free, or the remaining ones are too recent.
+    pub(in crate::state) fn free(&mut self, bytes: u64, now: Time) {
+        let target_bytes = self.callers.bytes.saturating_sub(bytes);
+        let is_old = |_, recorded_at| now.since(recorded_at) > CALLERS_REPLY_RETENTION_MIN;
+
+        while self.callers.bytes > target_bytes && self.callers.drop_oldest_reply(is_old) {
+            self.freed_at = Some(now);
+        }
     }
 
     pub(in crate::state) fn mark_dropped_until(&mut self, is_generated: bool, time: Time) {

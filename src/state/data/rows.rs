@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
+use super::ids::TimerIdentity;
 use super::imported::{ImportStatus, SourcePosition};
 use crate::consumer::{LaneId, StreamPosition};
 use crate::service::ServiceError;
@@ -59,6 +61,8 @@ pub(in crate::state) enum Row {
     /// The progress of one partition of the ring from which the state was imported.
     ImportedPosition(SourcePosition),
     ImportStatus(ImportStatus),
+    /// The ID of the ring whose consumption this one continues. Needs `PORTABLE_IDS`.
+    Origin(Uuid),
 }
 
 /// The last message of a key that has taken effect, or never will.
@@ -75,8 +79,7 @@ pub(in crate::state) struct MarkRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::state) struct TimerRow {
     pub(in crate::state) remaining_ms: u64,
-    /// The change that set the timer, which identifies it.
-    pub(in crate::state) set_by: Version,
+    pub(in crate::state) identity: TimerIdentity,
 }
 
 /// The outcome of the call with a request ID.

@@ -120,7 +120,7 @@ fn write_keys(
     for (key, entry) in state.keys().range((start.clone(), Unbounded)) {
         let state_row = entry.state.clone().map(|state| Row::State { key: Arc::clone(key), state: Some(state) });
         let timer_row = entry.timer.map(|timer| {
-            let timer = TimerRow { remaining_ms: remaining_ms(timer.due_at.since(now)), set_by: timer.set_by };
+            let timer = TimerRow { remaining_ms: remaining_ms(timer.due_at.since(now)), identity: timer.identity };
             Row::Timer { key: Arc::clone(key), timer: Some(timer) }
         });
 
@@ -163,10 +163,13 @@ fn write_imported_positions(
         *start = Excluded(*partition);
     }
 
-    match &state.applied.import_status {
-        Some(status) => chunk.try_add([Row::ImportStatus(status.clone())]),
-        None => Ok(true),
+    let status = state.applied.import_status.clone().map(Row::ImportStatus);
+    let origin = state.applied.origin.map(Row::Origin);
+    if status.is_none() && origin.is_none() {
+        return Ok(true);
     }
+
+    chunk.try_add(status.into_iter().chain(origin))
 }
 
 fn write_marks(start: &mut Bound<LaneId>, state: &PartitionState, chunk: &mut ChunkWriter) -> Result<bool, RowError> {

@@ -33,7 +33,24 @@ struct Postponement {
     has_run: bool,
     /// Whether the key's next call should fire the timer first.
     is_crowded_out: bool,
+    is_running: bool,
     is_stalled: bool,
+    last_error: Option<String>,
+}
+
+/// Work that keeps failing. The alert names the oldest, because later work may only be its victim.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::state) struct Stall {
+    pub(in crate::state) due_at: Time,
+    pub(in crate::state) description: String,
+}
+
+/// The attempts at a timer that is due.
+pub(in crate::state) struct TimerAttempts<'a> {
+    pub(in crate::state) failures: u32,
+    pub(in crate::state) last_error: Option<&'a str>,
+    /// `None` during an attempt.
+    pub(in crate::state) retry_at: Option<Time>,
 }
 
 #[derive(Debug, Default)]
@@ -42,8 +59,6 @@ pub(in crate::state) struct TimerIndex {
     /// The postponed timers.
     retries: BTreeSet<(Time, Arc<str>)>,
     postponed: BTreeMap<Arc<str>, Postponement>,
-    /// The key and error of the last failure that should be reported.
-    last_failure: Option<(Arc<str>, String)>,
 }
 
 impl TimerIndex {
@@ -92,11 +107,14 @@ impl TimerIndex {
             runs: 0,
             has_run: false,
             is_crowded_out: false,
+            is_running: true,
             is_stalled: false,
+            last_error: None,
         });
 
         postponement.until = until;
         postponement.has_run = false;
+        postponement.is_running = true;
         self.retries.insert((until, Arc::clone(&key)));
 
         Some(key)
@@ -115,13 +133,12 @@ impl TimerIndex {
         postponement.until = now + Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX).delay_after(postponement.failures);
         postponement.failures = postponement.failures.saturating_add(1);
         postponement.is_crowded_out = failure.is_some() && !postponement.has_run;
-        self.retries.insert((postponement.until, Arc::clone(&key)));
+        postponement.is_running = false;
+        self.retries.insert((postponement.until, key));
 
-        if now.since(postponement.first_attempt_at) >= STALL_TIME
-            && let Some(reason) = failure
-        {
-            postponement.is_stalled = true;
-            self.last_failure = Some((key, reason));
+        if let Some(error) = failure {
+            postponement.is_stalled = now.since(postponement.first_attempt_at) >= STALL_TIME;
+            postponement.last_error = Some(format!("{error:.300}"));
         }
 
         Some(postponement.until)
@@ -137,6 +154,13 @@ impl TimerIndex {
         postponement.runs
     }
 
+    /// Takes back a run that did not start after all.
+    pub(in crate::state) fn undo_turn(&mut self, key: &str) {
+        if let Some(postponement) = self.postponed.get_mut(key) {
+            postponement.runs = postponement.runs.saturating_sub(1);
+        }
+    }
+
     /// Whether the last attempt got no turn, as when the key's queue is full. Returns true once per such attempt, which
     /// keeps the backoff.
     pub(in crate::state) fn take_crowded_out(&mut self, key: &str) -> bool {
@@ -150,14 +174,29 @@ impl TimerIndex {
         }
 
         self.retries.clear();
-        self.last_failure = None;
     }
 
-    /// Describes a timer that keeps failing.
-    pub(in crate::state) fn describe_failure(&self) -> Option<String> {
-        let (key, error) = self.last_failure.as_ref()?;
-        let is_any_stalled = self.postponed.values().any(|postponement| postponement.is_stalled);
+    /// `None` before this owner's first attempt.
+    pub(in crate::state) fn attempts_of(&self, key: &str) -> Option<TimerAttempts<'_>> {
+        let Postponement { failures, last_error, is_running, until, .. } = self.postponed.get(key)?;
+        let retry_at = (!is_running).then_some(*until);
 
-        is_any_stalled.then(|| format!("the timer of key '{key:.64}' keeps failing: {error:.300}"))
+        Some(TimerAttempts { failures: *failures, last_error: last_error.as_deref(), retry_at })
+    }
+
+    pub(in crate::state) fn failing_keys(&self) -> impl Iterator<Item = &str> {
+        self.postponed.iter().filter(|(_, postponement)| postponement.last_error.is_some()).map(|(key, _)| &**key)
+    }
+
+    /// Describes the oldest timer that keeps failing.
+    pub(in crate::state) fn describe_failure(&self) -> Option<Stall> {
+        let stalled = self.postponed.iter().filter(|(_, postponement)| postponement.is_stalled);
+        let (key, oldest) = stalled.min_by_key(|(_, postponement)| postponement.due_at)?;
+        let error = oldest.last_error.as_ref()?;
+
+        Some(Stall {
+            due_at: oldest.due_at,
+            description: format!("the timer of key '{key:.64}' keeps failing: {error}"),
+        })
     }
 }

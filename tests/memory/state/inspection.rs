@@ -1,8 +1,9 @@
-//! An operator reads, lists and deletes state with `StateClient`.
+//! An operator reads, lists, repairs and deletes state with `StateClient`.
 
+use nats_ring::state::EventKind;
 use serde_json::json;
 
-use super::fixture::{Fixture, SECOND, THREE, assert_fails};
+use super::fixture::{Fixture, MILLISECOND, SECOND, THREE, assert_fails};
 
 #[tokio::test(start_paused = true)]
 async fn get_and_delete_cover_state_and_timer_without_calling_the_handler() {
@@ -64,4 +65,103 @@ async fn a_key_with_only_a_timer_is_listed() {
     assert_eq!(page.keys.len(), 1);
     assert_eq!(page.keys[0].state_bytes, 0);
     assert_eq!(page.keys[0].timer, Some(SECOND * 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_timers_and_publishes_are_listed_and_explained_until_they_succeed() {
+    let fixture = Fixture::three_nodes().await;
+    let client = fixture.client();
+    let failing = async |after| {
+        let page = client.list_failing("", after, 10).await.unwrap();
+        Vec::from_iter(page.keys.into_iter().map(|summary| summary.key))
+    };
+
+    fixture.handler.set_fails_timers(true);
+    fixture.run("healthy", json!({"add": 1, "timer_ms": 3_600_000})).await.unwrap();
+    fixture.run("publisher", json!({"publish": [["unstored.x", "1"], ["unstored.y", "2"]]})).await.unwrap();
+    fixture.run("timed", json!({"timer_ms": 0})).await.unwrap();
+    fixture.ring.advance(SECOND * 2).await;
+
+    assert_eq!(failing(None).await, ["publisher", "timed"]);
+    assert_eq!(failing(Some("publisher")).await, ["timed"]);
+
+    for (key, kind, count, cause) in
+        [("timed", EventKind::Timer, 1, "mail server"), ("publisher", EventKind::Publish, 2, "unstored.x")]
+    {
+        let work = &client.inspect(key).await.unwrap().waiting[0];
+
+        assert_eq!((work.kind, work.count, work.attempts), (kind, count, 5), "{work:?}");
+        assert!(work.last_error.as_ref().unwrap().contains(cause), "{work:?}");
+        assert!((SECOND..SECOND * 2).contains(&work.next_attempt), "{work:?}");
+    }
+
+    fixture.handler.set_fails_timers(false);
+    client.purge("publisher").await.unwrap();
+    fixture.ring.advance(SECOND * 2).await;
+    assert!(failing(None).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_report_has_the_last_turns_and_the_calls_behind_the_running_one() {
+    let fixture = Fixture::new(1);
+    fixture.start(&["a"]).await;
+    fixture.run("key", json!({"add": 1, "sleep_ms": 40})).await.unwrap();
+    fixture.run("key", json!({"fails": "sold_out"})).await.unwrap_err();
+
+    let inspect = async {
+        fixture.ring.advance(SECOND).await;
+        fixture.client().inspect("key").await.unwrap()
+    };
+
+    let slow = || fixture.run("key", json!({"sleep_ms": 1500}));
+    let (report, ..) = futures::join!(inspect, slow(), slow(), slow());
+
+    let turns = Vec::from_iter(report.turns.iter().map(|turn| (turn.outcome.as_str(), turn.duration)));
+    assert_eq!(turns, [("running", SECOND), ("sold_out", SECOND * 0), ("ok", MILLISECOND * 40)]);
+    assert_eq!((report.waiting[0].name.as_deref(), report.waiting[0].count), (Some("run"), 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn set_waits_for_the_running_turn_keeps_the_timer_and_takes_only_json() {
+    let fixture = Fixture::three_nodes().await;
+    let client = fixture.client();
+
+    let repair = async {
+        fixture.ring.advance(MILLISECOND * 100).await;
+        client.set("key", "\u{feff} [1.10]\r\n").await.unwrap();
+    };
+
+    let (turn, ()) =
+        futures::join!(fixture.run("key", json!({"add": 1, "sleep_ms": 200, "timer_ms": 600_000})), repair);
+    assert_eq!(turn, Ok(1));
+
+    for (json, cause) in [("", "not valid JSON"), ("1,\"key\":2", "not valid JSON"), ("null\n", "cannot be null")] {
+        assert_fails(client.set("key", json).await, "bad_request", cause);
+    }
+
+    fixture.crash_owner("key").await;
+    let held = fixture.client().get("key").await.unwrap().unwrap();
+    assert_eq!((held.state.as_deref(), held.timer.is_some()), (Some("[1.10]"), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_alert_for_a_failing_timer_names_its_key_throughout_a_move() {
+    let fixture = Fixture::new(2);
+    fixture.start(&["a"]).await;
+
+    let key = (0..).map(|number| format!("k{number}")).find(|key| fixture.any_node().partition_for(key).get() == 1);
+    let key = key.unwrap();
+    let is_named = || fixture.has_alert(&format!("the timer of key '{key}'"));
+
+    fixture.handler.set_fails_timers(true);
+    fixture.run(&key, json!({"timer_ms": 0})).await.unwrap();
+    fixture.until("the alert is raised", is_named).await;
+
+    fixture.start(&["b"]).await;
+    assert_eq!(fixture.owner(&key), "b");
+
+    for second in 0..60 {
+        assert!(is_named(), "after {second} s");
+        fixture.ring.advance(SECOND).await;
+    }
 }

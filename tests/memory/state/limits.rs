@@ -67,6 +67,36 @@ async fn replies_to_callers_ids_fill_the_quota_until_their_window_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_full_partition_drops_old_replies_on_every_replica_and_never_runs_their_calls_again() {
+    let fixture = Fixture::new(1);
+    fixture.start_with(&THREE, |service| service.quota(QUOTA_BYTES)).await;
+    let call = async |number: i64| {
+        fixture.run_as(&number.to_string(), "busy", json!({"add": 1, "reply_padding_bytes": 2000})).await
+    };
+
+    for number in 1..=20 {
+        assert_eq!(call(number).await, Ok(number));
+
+        if number == 8 {
+            assert_eq!(call(1).await, Ok(1), "an old reply stays while there is room");
+        }
+
+        fixture.ring.advance(SECOND * 15).await;
+    }
+
+    assert!(fixture.has_alert("drops replies after a minute") && !fixture.has_alert("delete"));
+
+    for _ in 0..2 {
+        assert_fails(call(1).await, "answer_gone", "was executed");
+        assert_eq!(call(19).await, Ok(19));
+        fixture.crash_owner("busy").await;
+    }
+
+    assert_eq!(fixture.run("neighbour", json!({"add": 1, "padding_bytes": 3000})).await, Ok(1));
+    assert_eq!(fixture.account("busy").await.count, 20);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_alert_is_raised_before_the_quota_is_reached_and_ends_with_the_pressure() {
     let fixture = Fixture::new(1);
     fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES)).await;

@@ -58,7 +58,7 @@ fn cases_of(endpoint: &str) -> Vec<Case> {
     match route {
         "GET /v1/keys/{key}" | "HEAD /v1/keys/{key}" | "GET /v1/state/{key}" => in_path_and_query("read"),
         "PUT /v1/keys/{key}" | "PATCH /v1/keys/{key}" | "DELETE /v1/keys/{key}" => in_path_and_query("write"),
-        "DELETE /v1/state/{key}" => in_path_and_query("admin"),
+        "PUT /v1/state/{key}" | "DELETE /v1/state/{key}" => in_path_and_query("admin"),
         "GET /get" | "GET /owner" => vec![with("key=KEY", "read", Named)],
         "DELETE /delete" => vec![with("key=KEY", "write", Named)],
         "POST /set" => vec![case_with_body(route, r#"{"key":"KEY","value":1}"#, "write")],

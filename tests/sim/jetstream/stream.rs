@@ -69,7 +69,8 @@ impl StreamModel {
         let stored = StoredMessage { subject, headers, payload, time: now };
         let id = stored.header("Nats-Msg-Id").map(str::to_owned);
 
-        self.ids.retain(|_, (_, time)| *time + DUPLICATE_WINDOW > now);
+        let window = self.config["duplicate_window"].as_u64().map_or(DUPLICATE_WINDOW, Duration::from_nanos);
+        self.ids.retain(|_, (_, time)| *time + window > now);
         if let Some((sequence, _)) = id.as_ref().and_then(|id| self.ids.get(id)) {
             return Ok(json!({ "stream": self.name(), "seq": sequence, "duplicate": true }));
         }

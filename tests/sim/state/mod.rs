@@ -1,12 +1,13 @@
 //! Simulates the stateful service. In each seed, callers (`load`) use a ring (`world`) through a series of faults.
 //! The `invariants` are then checked on the `history`, and each node is killed in turn to compare the replicas. Finally,
-//! the handlers of other keys make `trouble`.
+//! the handlers of other keys make `trouble`. `restore` is a run of its own, with exports and imports.
 //!
 //! `SIM_STATE_SEEDS=a..b` selects the seeds.
 
 mod history;
 mod invariants;
 mod load;
+mod restore;
 mod trouble;
 mod world;
 

@@ -37,10 +37,10 @@ async fn move_relay_and_skip(world: &StreamWorld) -> Verdict {
     expect_stall(world, LIMIT, &format!("message {sequence} of key '{}'", KEYS[0])).await?;
     world.nodes.ring.advance(STORE_TIME).await;
 
-    world.reads.set(0);
+    world.server.reads.set(0);
     crash_relay(world).await?;
     handle_on_other_keys(world, 1).await?;
-    ensure(world.reads.get() < BACKLOG / 4, NO_REREADING, || format!("{} reads", world.reads.get()))?;
+    ensure(world.server.reads.get() < BACKLOG / 4, NO_REREADING, || format!("{} reads", world.server.reads.get()))?;
 
     expect_done(operator::skip(world, json!({ "skip": sequence }), sequence..=sequence).await)?;
     expect_handled(world, &[waiting], "a skip frees its key").await?;

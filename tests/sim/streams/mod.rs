@@ -24,7 +24,7 @@ use serde_json::json;
 
 use history::{Fate, MessageId, StreamHistory};
 use invariants::Ledger;
-use scenario::{LETTER_STREAM, LetterRetention, STREAM, StreamScenario};
+use scenario::{LETTER_STREAM, LETTER_SUBJECT, LetterRetention, STREAM, StreamScenario};
 use world::StreamWorld;
 
 use crate::seeds;
@@ -70,7 +70,7 @@ fn run_seed(seed: u64) -> Outcome {
 
         let verdict = tokio::select! {
             biased;
-            () = world.run_server() => unreachable!(),
+            () = world.server.run(&world.nodes, LETTER_SUBJECT) => unreachable!(),
             () = world.collect_reports() => unreachable!(),
             verdict = run(&world) => verdict,
         };
@@ -157,7 +157,7 @@ fn publish_any(world: &StreamWorld) {
 /// An interest stream that was recreated discards messages until the ring has a consumer again.
 fn publish_and_note_loss(world: &StreamWorld, key: &str, fate: Fate) {
     let id = world.publish(key, fate);
-    let is_discarded = !world.server.borrow().streams[STREAM].retains_last();
+    let is_discarded = !world.server.model.borrow().streams[STREAM].retains_last();
     let mut history = world.history();
 
     if is_discarded && history.has_damaged_stream {

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use super::history::{Fate, SkipRecord};
 use super::scenario::STREAM;
-use super::world::{StreamWorld, simulated_time};
+use super::world::StreamWorld;
 use crate::workers::KEYS;
+use crate::workers::server::simulated_time;
 
 const DELAY_MAX: Duration = Duration::from_secs(4);
 /// How far from the end of the stream an action reaches.
@@ -94,7 +95,7 @@ pub(super) fn remove(world: &StreamWorld, endpoint: &str, request: Value) {
 }
 
 async fn roll_back(world: &StreamWorld) {
-    let copy = world.server.borrow().streams[STREAM].clone();
+    let copy = world.server.model.borrow().streams[STREAM].clone();
     world.nodes.wait_up_to(DELAY_MAX).await;
 
     // As in a cluster, the nodes stay connected while the stream's server restarts.
@@ -104,7 +105,7 @@ async fn roll_back(world: &StreamWorld) {
     let through = world.history().rolled_back_through.max(world.last_sequence());
     world.history().rolled_back_through = through;
 
-    damage(world, || world.server.borrow_mut().roll_back(copy));
+    damage(world, || world.server.model.borrow_mut().roll_back(copy));
     excuse_unread(world).await;
     world.nodes.is_stream_silent.set(false);
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod faults;
 pub(super) mod log;
+pub(super) mod server;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use nats_ring::Ring;
 use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
 use nats_ring::node::RejoinSettings;
-use nats_ring::testing::TestRing;
+use nats_ring::testing::{TestRing, TestRingBuilder};
 use nats_ring::types::{Consistency, RandomSource};
 use tokio_util::sync::CancellationToken;
 
@@ -71,9 +72,19 @@ pub(super) struct WorkerRing<W> {
 impl<W: Workload> WorkerRing<W> {
     /// Creates a ring without nodes.
     pub(super) async fn new(seed: u64, storage: Storage, workload_in: impl FnOnce(&TestRing) -> W) -> Self {
+        Self::with(TestRing::builder().partitions(PARTITIONS), seed, storage, workload_in).await
+    }
+
+    /// Like `new`, with the builder's name and partitions.
+    pub(super) async fn with(
+        builder: TestRingBuilder,
+        seed: u64,
+        storage: Storage,
+        workload_in: impl FnOnce(&TestRing) -> W,
+    ) -> Self {
         // Prefer tmpfs, because files are synced every simulated second.
         let data_dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let mut builder = TestRing::builder().seed(seed).partitions(PARTITIONS).lease(LEASE);
+        let mut builder = builder.seed(seed).lease(LEASE);
 
         if storage != Storage::Memory {
             let rejoin = RejoinSettings { keep: Some(data_dir.path().to_owned()), ..RejoinSettings::default() };

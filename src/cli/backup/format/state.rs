@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use uuid::Uuid;
 
 use super::fields::{
     Encoding, parse_object, present, read_bytes, read_time, write_bytes, write_json, write_json_text, write_time,
@@ -14,6 +15,7 @@ use super::framing::RingKind;
 use super::reader::Record;
 use crate::cache::{MAX_VALUE_BYTES, check_key};
 use crate::state::{KeyItem, OutgoingMessage, SourcePosition};
+use crate::types::RequestId;
 
 /// Appends the item's line. Its timer counts from `now`.
 pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &KeyItem, now: SystemTime) {
@@ -21,7 +23,7 @@ pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &Ke
     write_json(out, key);
 
     match item {
-        KeyItem::Entry { state, timer } => {
+        KeyItem::Entry { state, timer, timer_id } => {
             if let Some(state) = state {
                 out.extend_from_slice(br#","state":"#);
                 write_json_text(out, state.as_bytes());
@@ -30,6 +32,11 @@ pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &Ke
             if let Some(delay) = timer {
                 out.extend_from_slice(br#","timer_at":"#);
                 write_time(out, now + *delay);
+            }
+
+            if let Some(id) = timer_id {
+                out.extend_from_slice(br#","timer_id":"#);
+                write_json(out, &id.to_string());
             }
         }
         KeyItem::Message { id, content } => {
@@ -51,9 +58,15 @@ pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &Ke
     out.extend_from_slice(b"}\n");
 }
 
-pub(in crate::cli::backup) fn write_position(out: &mut Vec<u8>, position: &SourcePosition) {
+pub(in crate::cli::backup) fn write_position(out: &mut Vec<u8>, position: &SourcePosition, origin: Option<Uuid>) {
     out.extend_from_slice(br#"{"stream_position":"#);
     write_json(out, position);
+
+    if let Some(origin) = origin {
+        out.extend_from_slice(br#","origin":"#);
+        write_json(out, &origin);
+    }
+
     out.extend_from_slice(b"}\n");
 }
 
@@ -65,9 +78,11 @@ struct StateFields<'a> {
     state: Option<&'a RawValue>,
     encoding: Option<Encoding>,
     timer_at: Option<String>,
+    timer_id: Option<String>,
     #[serde(borrow)]
     message: Option<MessageFields<'a>>,
     stream_position: Option<SourcePosition>,
+    origin: Option<Uuid>,
 }
 
 #[derive(Deserialize)]
@@ -84,23 +99,23 @@ struct MessageFields<'a> {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli::backup) enum StateRecord {
-    Entry { key: Bytes, state: Option<Arc<str>>, timer_at: Option<SystemTime> },
+    Entry { key: Bytes, state: Option<Arc<str>>, timer_at: Option<SystemTime>, timer_id: Option<RequestId> },
     Message { key: Bytes, id: Option<String>, content: OutgoingMessage },
-    Position(SourcePosition),
+    Position { position: SourcePosition, origin: Option<Uuid> },
 }
 
 impl StateRecord {
     /// The key and its item, with a timer that counts from `now`. `None` for a position.
     pub(in crate::cli::backup) fn to_item(&self, now: SystemTime) -> Option<(Bytes, KeyItem)> {
         match self {
-            Self::Entry { key, state, timer_at } => {
+            Self::Entry { key, state, timer_at, timer_id } => {
                 let timer = timer_at.map(|time| time.duration_since(now).unwrap_or_default());
-                Some((key.clone(), KeyItem::Entry { state: state.clone(), timer }))
+                Some((key.clone(), KeyItem::Entry { state: state.clone(), timer, timer_id: *timer_id }))
             }
             Self::Message { key, id, content } => {
                 Some((key.clone(), KeyItem::Message { id: id.clone(), content: content.clone() }))
             }
-            Self::Position(_) => None,
+            Self::Position { .. } => None,
         }
     }
 }
@@ -109,7 +124,8 @@ impl Record for StateRecord {
     const KIND: RingKind = RingKind::State;
 
     fn parse(line: &str, now: SystemTime) -> Result<Self, String> {
-        let StateFields { key, state, encoding, timer_at, message, stream_position } = parse_object(line)?;
+        let StateFields { key, state, encoding, timer_at, timer_id, message, stream_position, origin } =
+            parse_object(line)?;
         let has_entry = state.is_some() || timer_at.is_some();
 
         match (key, message, stream_position) {
@@ -117,13 +133,14 @@ impl Record for StateRecord {
                 key: read_key(key)?,
                 state: state.map(|raw| read_state(raw, encoding)).transpose()?,
                 timer_at: timer_at.map(|time| read_time("timer_at", &time, now)).transpose()?,
+                timer_id: timer_id.as_deref().map(read_timer_id).transpose()?,
             }),
             (Some(key), Some(MessageFields { id, subject, headers, body, encoding }), None) if !has_entry => {
                 let body = read_bytes("body", body, encoding)?.into();
                 Ok(Self::Message { key: read_key(key)?, id, content: OutgoingMessage { subject, headers, body } })
             }
             (None, None, Some(position)) if !has_entry => match position.partition.get() < position.partitions.get() {
-                true => Ok(Self::Position(position)),
+                true => Ok(Self::Position { position, origin }),
                 false => Err("field \"partition\" must be less than \"partitions\"".to_owned()),
             },
             _ => {
@@ -136,7 +153,7 @@ impl Record for StateRecord {
     fn key(&self) -> Option<&[u8]> {
         match self {
             Self::Entry { key, .. } | Self::Message { key, .. } => Some(key),
-            Self::Position(_) => None,
+            Self::Position { .. } => None,
         }
     }
 
@@ -144,7 +161,7 @@ impl Record for StateRecord {
         match self {
             Self::Entry { state, .. } => state.as_deref().map_or(0, str::len),
             Self::Message { content, .. } => content.body.len(),
-            Self::Position(_) => 0,
+            Self::Position { .. } => 0,
         }
     }
 }
@@ -152,6 +169,11 @@ impl Record for StateRecord {
 fn read_key(key: String) -> Result<Bytes, String> {
     check_key(key.as_bytes()).map_err(|error| error.message)?;
     Ok(key.into())
+}
+
+fn read_timer_id(text: &str) -> Result<RequestId, String> {
+    let number = u128::from_str_radix(text, 16).map_err(|_| "field \"timer_id\": expected 32 hexadecimal digits")?;
+    Ok(RequestId::from_u128(number))
 }
 
 fn read_state(raw: &RawValue, encoding: Option<Encoding>) -> Result<Arc<str>, String> {

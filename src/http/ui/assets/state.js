@@ -2,13 +2,16 @@
 
 import { hasCode, request, requestJson } from "./api.js";
 import { byId, dialog, errorText, facts, field, h, onClick, onSubmit, render, table } from "./dom.js";
-import { NONE, bytes, counted, duration, number, visibleKey } from "./format.js";
+import { NONE, bytes, counted, duration, latency, number, visibleKey } from "./format.js";
 
 const PAGE_KEYS = 100;
 const LISTED_KEYS_MAX = 5000;
 
 /** @typedef {{key: string, state_bytes: number, timer: number | null}} Summary */
-/** @typedef {{prefix: string, keys: Summary[], cursor: string | null, isLoading: boolean}} Listing */
+/** @typedef {{kind: string, name: string | null, sequence: number | null}} Cause */
+/** @typedef {Cause & {count: number, attempts: number, last_error: string | null, next_attempt: number}} Waiting */
+/** @typedef {Cause & {attempt: number, outcome: string, age: number, duration: number}} Turn */
+/** @typedef {{prefix: string, failing: boolean, keys: Summary[], cursor: string | null, isLoading: boolean}} Listing */
 
 /** @type {Listing | undefined} */
 let listing;
@@ -46,8 +49,10 @@ async function loadPage(current) {
   current.isLoading = true;
   renderListing(current);
 
-  const { prefix, cursor } = current;
+  const { prefix, failing, cursor } = current;
   const query = new URLSearchParams({ prefix, limit: String(PAGE_KEYS), ...(cursor && { cursor }) });
+  if (failing) query.set("failing", "true");
+
   let failure;
   try {
     const page = await requestJson(`v1/state?${query}`);
@@ -70,6 +75,7 @@ async function openState(key) {
 
   render("state-key", visibleKey(key));
   render("state-facts");
+  renderActivity([], []);
   render("state-result", "Loading…");
   field("state-value").value = "";
   byId("state-delete").hidden = byId("state-confirm").hidden = true;
@@ -83,10 +89,41 @@ async function openState(key) {
   }
 }
 
+/** @param {Cause} cause @returns {string} */
+const describeCause = ({ kind, sequence, name }) => [kind, sequence, name].filter((word) => word !== null).join(" ");
+
+/** @param {Waiting} work @returns {Element} */
+function describeWaiting(work) {
+  const behind = work.count > 1 ? ` and ${number(work.count - 1)} more` : "";
+  const failure = { "Failed attempts": number(work.attempts), "Last error": errorText(work.last_error) };
+
+  return facts({
+    Waiting: describeCause(work) + behind,
+    ...(work.last_error !== null && failure),
+    "Next attempt": describeTimer(work.next_attempt),
+  });
+}
+
+/** @param {Waiting[]} waiting @param {Turn[]} turns @returns {void} */
+function renderActivity(waiting, turns) {
+  const rows = turns.map((turn) => [
+    describeCause(turn),
+    number(turn.attempt),
+    turn.outcome,
+    latency(turn.duration),
+    `${duration(turn.age)} ago`,
+  ]);
+
+  render("state-waiting", ...waiting.map(describeWaiting));
+  render("state-turns", table(["Last turns", "Attempt", "Outcome", "Duration", "Started"], rows));
+  byId("state-turns").hidden = rows.length === 0;
+}
+
 /** @param {string} text The response for one key. @returns {void} */
 function renderState(text) {
-  const { timer, pending_messages } = JSON.parse(text);
+  const { timer, pending_messages, waiting = [], turns = [] } = JSON.parse(text);
   render("state-facts", facts({ Timer: describeTimer(timer), "Unpublished messages": number(pending_messages) }));
+  renderActivity(waiting, turns);
 
   // The state is the last field. It is cut from the text, because parsing would round large numbers.
   field("state-value").value = text.replace(/^.*?,"pending_messages":\d+,"state":(.*)\}$/s, "$1");
@@ -120,7 +157,8 @@ async function deleteShown() {
 /** @returns {void} */
 export function setUpState() {
   onSubmit("state-search", () => {
-    listing = { prefix: field("state-prefix").value, keys: [], cursor: null, isLoading: false };
+    const failing = field("state-failing").checked;
+    listing = { prefix: field("state-prefix").value, failing, keys: [], cursor: null, isLoading: false };
     return loadPage(listing);
   });
   onClick("data-state-key", openState);

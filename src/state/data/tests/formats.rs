@@ -7,12 +7,13 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::service::{Form, Request, ServiceError};
+use crate::state::data::ids::TimerIdentity;
 use crate::state::data::imported::ImportStatus;
 use crate::state::data::partition::PartitionState;
 use crate::state::data::replies::{CallIdentity, request_id};
 use crate::state::data::rows::{self, MarkRow, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
 use crate::state::data::snapshot::SnapshotCursor;
-use crate::types::{DedupInfo, Epoch, Time, Version};
+use crate::types::{DedupInfo, Epoch, RequestId, Time, Version};
 
 const GOLDEN: &str = include_str!("../../../../tests/vectors/formats/state.txt");
 const GOLDEN_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/state.txt");
@@ -53,12 +54,19 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         "checkpoint":{"through":9,"behind":{"7":3}}}"#;
     let imported = r#"{"partition":1,"partitions":2,"key_hash":"xxh3","selection":"5","sequence":9,"time_ns":"70",
         "lanes":[{"lane":"7","sequence":3,"time_ns":"70","dead_letter":true}]}"#;
+    let identity = TimerIdentity::with_turn_id(RequestId::from_u128(1 << 127 | 7));
     let rejection = Err(Box::new(ServiceError::new("sold_out", "no")));
 
     vec![
         ("version", vec![Row::Version(version)]),
         ("state", vec![Row::State { key: key(), state: Some("42".into()) }]),
-        ("timer", vec![Row::Timer { key: key(), timer: Some(TimerRow { remaining_ms: 1500, set_by: version }) }]),
+        (
+            "timer",
+            vec![Row::Timer {
+                key: key(),
+                timer: Some(TimerRow { remaining_ms: 1500, identity: TimerIdentity::set_by(version) }),
+            }],
+        ),
         ("deletion", vec![Row::State { key: key(), state: None }, Row::Timer { key: key(), timer: None }]),
         ("reply", vec![Row::Reply(reply_row())]),
         ("rejection", vec![Row::Reply(ReplyRow { outcome: rejection, ..reply_row() })]),
@@ -73,6 +81,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
             "import-status",
             vec![Row::ImportStatus(ImportStatus { fingerprint: 7, unfinished_prefixes: ["k".to_owned()].into() })],
         ),
+        ("origin", vec![Row::Origin(uuid::Uuid::from_u128(7))]),
+        ("timer-with-id", vec![Row::Timer { key: key(), timer: Some(TimerRow { remaining_ms: 1, identity }) }]),
     ]
 }
 

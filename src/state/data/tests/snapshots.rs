@@ -39,6 +39,7 @@ impl Owner {
                 });
                 vec![Row::Position(serde_json::from_value(position).unwrap())]
             }
+            _ if self.rng.hits(0.02) => vec![Row::Origin(uuid::Uuid::from_u128(self.draw_u128()))],
             _ => PlannedChange::of(self.draw_turn(), &self.data, version).rows,
         };
 
@@ -57,6 +58,7 @@ impl Owner {
             timer: self.draw_update(Duration::from_millis(3_600_000 + rng.up_to(1000))),
             messages: vec![message; rng.up_to(2) as usize],
             discards_messages: rng.hits(0.1),
+            timer_id: rng.hits(0.5).then(|| RequestId::generate(rng)),
             skipped_message: None,
         };
 

@@ -1,4 +1,4 @@
-// The cart of typed_app.py, with structs that have no omitempty.
+// The cart of typed_app.py, with structs that have no omitempty. Its messages are slow, panic or exit.
 package main
 
 import (
@@ -6,6 +6,7 @@ import (
 	"log"
 	"net/http"
 	"os"
+	"time"
 )
 
 type cart struct {
@@ -36,8 +37,8 @@ type health struct {
 	Nulls      string   `json:"nulls"`
 }
 
-func handle(operation string, decide func(turn) result) {
-	http.HandleFunc("/call/"+operation, func(w http.ResponseWriter, r *http.Request) {
+func handle(path string, decide func(turn) result) {
+	http.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) {
 		var t turn
 		json.NewDecoder(r.Body).Decode(&t)
 		json.NewEncoder(w).Encode(decide(t))
@@ -49,12 +50,23 @@ func main() {
 		json.NewEncoder(w).Encode(health{Operations: []string{"add", "arm", "look", "forget"}, Nulls: "ignore"})
 	})
 
-	handle("add", func(t turn) result {
+	handle("/call/add", func(t turn) result {
 		return result{State: &cart{append(t.State.Items, t.Body.Item), t.State.Balance + t.Body.By}}
 	})
-	handle("arm", func(t turn) result { return result{Timer: &t.Body.Seconds} })
-	handle("look", func(turn) result { return result{} })
-	handle("forget", func(turn) result { return result{Clear: []string{"state", "timer"}} })
+	handle("/call/arm", func(t turn) result { return result{Timer: &t.Body.Seconds} })
+	handle("/call/look", func(turn) result { return result{} })
+	handle("/call/forget", func(turn) result { return result{Clear: []string{"state", "timer"}} })
+	handle("/message", func(t turn) result {
+		switch t.Body.Item {
+		case "panic":
+			panic("a poisonous message")
+		case "exit":
+			log.Fatal("a fatal message")
+		}
+
+		time.Sleep(time.Duration(t.Body.Seconds * float64(time.Second)))
+		return result{State: &cart{Items: []string{}, Balance: t.State.Balance + 1}}
+	})
 
 	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), nil))
 }

@@ -6,11 +6,13 @@ use std::process::Stdio;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
+use super::examples::require_frameworks;
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
 use crate::common::eventually::eventually;
 use crate::workers::fixture::{LIMIT, get, settled, shows};
 
 const CONSUME: &str = "--consume ORDERS --message-key token:2";
+const ORDERS: &str = "python3 -m gunicorn --bind 127.0.0.1:$PORT --chdir ../../tests/processes/workers/apps orders:app";
 const ONE: &str = r#"{"by":1}"#;
 
 fn file_in(ring: &StatefulRing, name: &str) -> String {
@@ -148,6 +150,68 @@ async fn each_message_takes_effect_once_across_an_export_of_a_ring_that_is_consu
         output.status.success().then_some(()).ok_or(output)
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_restored_ring_that_consumes_its_own_messages_charges_each_order_once() {
+    require_frameworks();
+
+    let mut ring = StatefulRing::new().await;
+    let file = file_in(&ring, "state.jsonl");
+    let flags = format!("{PATIENT} --publish orders.account");
+    let allow_timers = |ring: &StatefulRing, name| std::fs::write(ring.folder_of(name).join("open"), "").unwrap();
+
+    ring.billing.add_stream("ORDERS", json!({ "duplicate_window": 3_600_000_000_000_u64 })).await;
+    ring.spawn("w1", &format!("--partitions 8 {flags} {CONSUME}"), ORDERS);
+    ring.settled().await;
+
+    // The export has the timers of the first ten orders.
+    join_all((0..10).map(async |order| ring.billing.publish(&format!("orders.{order}"), "{}").await)).await;
+    ring.wait_for_state("w1", "account", json!(10)).await;
+    ring.billing.run(&format!("export {file}"), 0).await;
+
+    allow_timers(&ring, "w1");
+    join_all((10..20).map(async |order| ring.billing.publish(&format!("orders.{order}"), "{}").await)).await;
+    ring.wait_for_state("w1", "account", json!(40)).await;
+    ring.cluster.take("w1").kill9();
+
+    let flags = format!("--platform target --partitions 3 {flags}");
+    ring.spawn("t1", &flags, ORDERS).wait_ready(LIMIT).await;
+    let imported = ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    assert!(!imported.contains("new IDs"), "{imported}");
+
+    allow_timers(&ring, "t2");
+    ring.spawn("t2", &format!("{flags} {CONSUME}"), ORDERS).wait_ready(LIMIT).await;
+    ring.cluster.take("t1").drain(LIMIT).await;
+
+    shows(ring.node("t2"), "/metrics", "state_timers_fired_total 20").await;
+    shows(ring.node("t2"), "/metrics", "state_pending_messages 0").await;
+    assert_eq!(ring.billing.stored_count("ORDERS").await, 60);
+
+    ring.billing.publish("orders.account", r#"{"by":1000}"#).await;
+    ring.wait_for_state("t2", "account", json!(1040)).await;
+}
+
+#[tokio::test]
+async fn a_keys_messages_are_exported_before_its_timer_which_keeps_its_id() {
+    let mut ring = StatefulRing::start(1, &format!("{PATIENT} --publish seen.x"), SCRIPTED).await;
+    let [first, second] = ["first", "second"].map(|name| file_in(&ring, name));
+
+    ring.respond("w1", "a", r#"{"timer":3600,"publish":[{"subject":"seen.x"}]}"#).await;
+    ring.billing.run(&format!("export {first}"), 0).await;
+
+    spawn_target(&mut ring, "t1", "--publish seen.x").await;
+    ring.billing.run(&format!("import {first} --platform target"), 0).await;
+    ring.billing.run(&format!("export {second} --platform target"), 0).await;
+
+    let [first, second] = [first, second].map(|file| {
+        let text = std::fs::read_to_string(file).unwrap();
+        let lines = Vec::from_iter(text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()));
+
+        [&lines[1]["message"]["id"], &lines[2]["timer_id"]].map(|id| id.as_str().unwrap().to_owned())
+    });
+
+    assert_eq!(first, second);
 }
 
 #[tokio::test]

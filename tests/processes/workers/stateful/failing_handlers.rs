@@ -1,5 +1,6 @@
 //! Handlers in real frameworks, at their defaults, that send nulls, are slow, reject, raise or crash.
 
+use std::path::Path;
 use std::process::Command;
 
 use futures::future::join_all;
@@ -85,16 +86,59 @@ async fn javascript_classes_lose_nothing() {
     assert_typed_responses_lose_nothing(EXPRESS).await;
 }
 
-#[tokio::test]
-async fn go_structs_lose_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let worker = folder.path().join("typed_app").display().to_string();
+fn build_go_worker(folder: &Path) -> String {
+    let worker = folder.join("typed_app").display().to_string();
 
     let mut build = Command::new("go");
     build.args(["build", "-o", &worker, "tests/processes/workers/apps/typed_app.go"]).current_dir(root());
     assert!(build.status().unwrap_or_else(|_| skip("go")).success());
 
-    assert_typed_responses_lose_nothing(&worker).await;
+    worker
+}
+
+#[tokio::test]
+async fn go_structs_lose_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    assert_typed_responses_lose_nothing(&build_go_worker(folder.path())).await;
+}
+
+/// Starts a Go worker that is kept busy by messages of these durations, and returns once `poison` is a dead letter.
+async fn dead_letter_beside_slow_messages(poison: &str, flags: &str, seconds: &[f64]) -> StatefulRing {
+    let mut ring = StatefulRing::new().await;
+    let worker = build_go_worker(&ring.folder_of("files"));
+    let consume = "--consume ORDERS --message-key token:2 --dead-letter dead.x";
+
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} {consume} {flags}"), &worker);
+    ring.settled().await;
+
+    for (key, seconds) in seconds.iter().enumerate() {
+        ring.billing.publish_burst(&format!("orders.k{key}"), &json!({ "seconds": seconds }).to_string(), 100).await;
+    }
+
+    ring.billing.wait_for_line("state get k0 --explain", "running").await;
+    ring.billing.publish("orders.culprit", poison).await;
+    assert_eq!(ring.stored_messages("DEAD", 1).await, [poison]);
+
+    ring
+}
+
+#[tokio::test]
+async fn a_message_that_panics_in_go_becomes_a_dead_letter_without_waiting_for_other_messages() {
+    let ring = dead_letter_beside_slow_messages(r#"{"item":"panic"}"#, "--call-timeout 1h", &[3000.0, 3.0]).await;
+
+    let turns = ring.billing.wait_for_line("state get k0 --explain", "running").await;
+    assert!(turns.contains("message 1, attempt 1"), "{turns}");
+}
+
+#[tokio::test]
+async fn a_message_that_exits_the_worker_gets_its_turn_alone_among_slow_messages() {
+    let ring = dead_letter_beside_slow_messages(r#"{"item":"exit"}"#, "", &[3.0, 3.5, 4.0, 4.5]).await;
+
+    assert_eq!(ring.node("w1").log().matches("a fatal message").count(), 3);
+    shows(ring.node("w1"), "/v1/state/k0", r#""balance":3"#).await;
+    assert_eq!(ring.billing.stored_count("DEAD").await, 1);
 }
 
 #[tokio::test]
@@ -174,6 +218,31 @@ async fn a_timer_that_keeps_hanging_the_worker_is_held() {
     assert_eq!(armed.status, 200, "{}", armed.text());
 
     ring.node("w1").wait_log("times during this timer, so it is held", LIMIT * 2).await;
+}
+
+#[tokio::test]
+async fn the_hangs_of_a_timer_count_across_owners_and_a_repair_ends_its_hold() {
+    require_frameworks();
+
+    // A slow start makes sure that the worker's partitions move.
+    let worker = format!("sh -c 'sleep 2; exec {EXPRESS}'");
+    let ring = StatefulRing::start(3, "--lease 10s --worker-timeout 3s --call-timeout 10s", &worker).await;
+    let count_in_logs =
+        |text| Vec::from_iter(ring.cluster.all_nodes().iter().map(|node| node.log().matches(text).count()));
+    let hangs = || count_in_logs("the timer hangs").iter().sum::<usize>();
+    ring.call("w1", "arm", &json!({ "key": "a", "seconds": 0 })).await;
+
+    for count in 1..=3 {
+        until("the timer hangs", || hangs() >= count).await;
+    }
+
+    assert!(ring.billing.wait_for_line("alerts", "the timer of key 'a'").await.contains("state-stalled"));
+    ring.billing.wait_for_line("state get a", "failed 3 times during this timer, so it is held").await;
+    assert_eq!(hangs(), 3);
+    assert!(!count_in_logs("the timer hangs").contains(&3), "the partition has not moved");
+
+    ring.billing.run(r#"state set a "repaired""#, 0).await;
+    ring.wait_for_state("w1", "a", json!("fired")).await;
 }
 
 #[tokio::test]

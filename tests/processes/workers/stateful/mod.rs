@@ -9,5 +9,6 @@ mod fixture;
 mod operators;
 mod stream_controls;
 mod streams;
+mod stuck_keys;
 mod supervision;
 mod wallet;

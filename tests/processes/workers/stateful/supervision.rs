@@ -38,6 +38,82 @@ async fn calls_wait_for_workers_that_restart_and_no_partition_moves() {
 }
 
 #[tokio::test]
+async fn calls_are_retried_in_order_while_a_worker_takes_long_to_restart() {
+    for nodes in [1, 2] {
+        let slow_start = format!("sh -c 'sleep 5; exec {SCRIPTED}'");
+        let ring = StatefulRing::start(nodes, "--lease 10s --call-timeout 30s", &slow_start).await;
+        let owner = ring.owner("w1", "a").await;
+        let entrance = if owner == "w1" && nodes == 2 { "w2" } else { "w1" };
+
+        let slow = json!({ "key": "a", "by": 1, "sleep": 3 });
+        let restart_and_add = async {
+            ring.billing.wait_for_line("state get a --explain", "running").await;
+            signal_worker(ring.node(&owner), Signal::KILL);
+
+            ring.add(entrance, "a", 10).await
+        };
+
+        let (interrupted, count) = tokio::join!(ring.call(entrance, "add", &slow), restart_and_add);
+        assert_eq!((interrupted.json(), count), (json!({ "count": 1 }), 11), "{nodes} nodes");
+        assert!(ring.node(&owner).log().contains("the worker is down"));
+    }
+}
+
+#[tokio::test]
+async fn a_call_to_a_worker_that_stays_down_fails_with_the_cause_and_counts_as_no_attempt() {
+    let ring = StatefulRing::start(1, "--lease 10s --call-timeout 30s", SCRIPTED).await;
+    let down = ring.folder_of("w1").join("down");
+    std::fs::write(&down, "").unwrap();
+    ring.node("w1").wait_log("the worker is down", LIMIT).await;
+
+    let body = json!({ "key": "a" });
+    let request = async_nats::Request::new().payload(body.to_string().into()).timeout(Some(LIMIT));
+    let failure = ring.billing.client.send_request("billing.echo", request).await.unwrap();
+    let failure = String::from_utf8_lossy(&failure.payload);
+    assert!(failure.contains("the worker is down") && failure.contains(r#"safe to retry""#), "{failure}");
+
+    let repair = async {
+        ring.billing.wait_for_line("state get a --explain", "waiting  call echo").await;
+        std::fs::remove_file(&down).unwrap();
+    };
+
+    let (echoed, ()) = tokio::join!(ring.call("w1", "echo", &body), repair);
+    assert_eq!(echoed.json()["turn"]["attempt"], 1, "{}", echoed.text());
+}
+
+#[tokio::test]
+async fn calls_that_wait_while_all_nodes_restart_get_the_workers_status() {
+    let spawn_all = |ring: &mut StatefulRing| {
+        for name in ["w1", "w2"] {
+            let flags = "--partitions 8 --lease 5s --worker-timeout 20s --call-timeout 50s --pass-status";
+            let data_dir = ring.folder_of(name).join("data");
+
+            ring.spawn(name, &format!("{flags} --data-dir {}", data_dir.display()), SCRIPTED);
+        }
+    };
+
+    let mut ring = StatefulRing::new().await;
+    spawn_all(&mut ring);
+    ring.settled().await;
+    add_to_keys(&ring, "w1", 1).await;
+
+    for name in ["w1", "w2"] {
+        ring.cluster.take(name).kill9();
+    }
+
+    spawn_all(&mut ring);
+
+    let calls = [("w1", 402), ("w1", 201), ("w2", 402), ("w2", 201)].map(async |(name, status)| {
+        ring.node(name).wait_log("http listening", LIMIT).await;
+
+        let answer = ring.call(name, "respond", &json!({ "key": name, "status": status, "text": "{}" })).await;
+        assert_eq!(answer.status, status, "{}", answer.text());
+    });
+
+    join_all(calls).await;
+}
+
+#[tokio::test]
 async fn a_call_that_kills_the_worker_is_not_executed_and_costs_no_state() {
     let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
     ring.add("w1", "a", 5).await;
@@ -53,11 +129,10 @@ async fn a_call_that_keeps_killing_the_worker_is_held_while_other_calls_continue
     let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
     let crash = async || ring.call("w1", "crash", &json!({ "key": "a" })).await;
 
-    for _ in 0..3 {
-        assert_error(&crash().await, "unavailable", "no valid response");
+    for _ in 0..2 {
+        assert_error(&crash().await, "unavailable", "failed 3 times during this call");
     }
 
-    assert_error(&crash().await, "unavailable", "failed 3 times during this call");
     ring.node("w1").wait_log("restarting the worker", LIMIT).await;
 
     let id = [("Idempotency-Key", "7")];

@@ -295,7 +295,8 @@ async fn migrate(source: &Path, target: &Path) {
     fixture.billing.publish_numbers(KEYS, 0..3).await;
     wait_for_totals(&node, 3).await;
 
-    fixture.run(source, &format!("export {file}")).await;
+    let flags = if target == Path::new(PROGRAM) { "" } else { "--without-ids" };
+    fixture.run(source, &format!("export {file} {flags}")).await;
     node.kill9();
 
     let flags = format!("--platform target --partitions 3 --lease 30s --data-dir {}", fixture.path("target"));

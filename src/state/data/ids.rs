@@ -1,0 +1,73 @@
+//! The IDs of turns and of their messages.
+//!
+//! A restore or a rebuild repeats the turns of stream messages and timers, in another partition or ring. Their IDs
+//! therefore depend only on their cause. They are part of the stored format.
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::rows::{MESSAGE_ID_HEADER, OutgoingMessage};
+use crate::consumer::StreamMessage;
+use crate::service::Grant;
+use crate::types::{Epoch, RequestId, Version};
+
+/// Announced by a node that understands `Row::Origin`, and timers that carry their turn's ID.
+pub(in crate::state) const PORTABLE_IDS: &str = "portable-ids";
+/// No change has a version beyond these, and all but one in 2^32 hashes do.
+const EPOCH_LIMIT: u64 = 1 << 52;
+const SEQUENCE_LIMIT: u64 = 1 << 44;
+
+/// Identifies a timer: by the change that set it, or by the ID of its turn. Both are stored as a version, so that older
+/// releases can read them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) struct TimerIdentity(Version);
+
+impl TimerIdentity {
+    pub(in crate::state) fn set_by(change: Version) -> Self {
+        Self(change)
+    }
+
+    pub(in crate::state) fn with_turn_id(id: RequestId) -> Self {
+        Self(Version { epoch: Epoch::new((id.get() >> 64) as u64), sequence: id.get() as u64 })
+    }
+
+    pub(in crate::state) fn turn_id(self, grant: &Grant) -> RequestId {
+        let Version { epoch, sequence } = self.0;
+        if epoch.get() >= EPOCH_LIMIT || sequence >= SEQUENCE_LIMIT {
+            return RequestId::from_u128(u128::from(epoch.get()) << 64 | u128::from(sequence));
+        }
+
+        let name = format!("{}/{}/{}", grant.token.ring, grant.partition, self.0);
+        RequestId::from_u128(xxh3_128(name.as_bytes()))
+    }
+}
+
+/// `origin` keeps apart the rings that consume the same stream.
+pub(in crate::state) fn message_turn_id(message: &StreamMessage, origin: Uuid) -> RequestId {
+    let identity = [message.timestamp_nanos.to_le_bytes(), message.sequence.to_le_bytes()];
+
+    RequestId::from_u128(xxh3_128(identity.as_flattened()) ^ origin.as_u128())
+}
+
+/// The ID of the timer that this turn sets. Not for a call, whose ID may return after the deduplication window.
+pub(in crate::state) fn next_timer_id(turn: RequestId) -> RequestId {
+    RequestId::from_u128(xxh3_128(&turn.get().to_le_bytes()))
+}
+
+/// Adds a `Nats-Msg-Id` to each message that the turn of a stream message publishes.
+pub(in crate::state) fn identify_by_position(turn: RequestId, messages: &mut [OutgoingMessage]) {
+    for (index, message) in messages.iter_mut().enumerate() {
+        message.headers.push((MESSAGE_ID_HEADER.to_owned(), format!("{turn}.{index}")));
+    }
+}
+
+/// The same for a timer. A restored periodic timer reuses the IDs of its earlier runs while it publishes new data,
+/// which a stream must not drop.
+pub(in crate::state) fn identify_by_content(turn: RequestId, key: &str, messages: &mut [OutgoingMessage]) {
+    for (index, message) in messages.iter_mut().enumerate() {
+        let content = RequestId::fingerprint([key.as_bytes(), message.subject.as_bytes(), &message.body], false);
+
+        message.headers.push((MESSAGE_ID_HEADER.to_owned(), format!("{turn}.{index}.{content:x}")));
+    }
+}

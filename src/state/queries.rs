@@ -1,0 +1,140 @@
+//! The owner's side of an operator's reads. They run beside a key's turns, so that a key whose handler hangs can be
+//! inspected. Start at `execute`.
+
+use std::collections::BTreeSet;
+
+use super::executor::{TurnExecutor, UncommittedOutcome, parse_key};
+use super::full_reply::split_headers;
+use super::inspection::{self, FAILING_OPERATION, GET_OPERATION, LIST_OPERATION, ListRequest, time_to_timer};
+use super::report::{EventKind, KeyReport, WaitingWork};
+use super::store::HeldPartition;
+use crate::consumer::{LaneBacklog, PartitionTasks};
+use crate::service::{Grant, Request, ServiceError};
+use crate::types::Time;
+
+pub(super) const OPERATIONS: [&str; 3] = [GET_OPERATION, LIST_OPERATION, FAILING_OPERATION];
+
+/// Executes one of `OPERATIONS`.
+pub(super) fn execute(
+    executor: &TurnExecutor,
+    consumer: Option<&PartitionTasks>,
+    grant: &Grant,
+    request: &Request,
+) -> Result<UncommittedOutcome, ServiceError> {
+    match request.operation.as_str() {
+        GET_OPERATION => get(executor, consumer, grant, &parse_key(&request.key)?),
+        LIST_OPERATION => list(executor, grant, &inspection::decode(&request.payload)?),
+        _ => list_failing(executor, consumer, grant, &inspection::decode(&request.payload)?),
+    }
+}
+
+fn list(executor: &TurnExecutor, grant: &Grant, request: &ListRequest) -> Result<UncommittedOutcome, ServiceError> {
+    let store = &executor.store;
+    let held = store.owned(grant)?;
+
+    let entries = held.data.keys().range::<str, _>(request.range()).map(|(key, entry)| (&**key, entry.clone()));
+    let page = request.page_of(entries, store.change_max_bytes, store.clock.now());
+
+    Ok(UncommittedOutcome { outcome: inspection::encode(&page), version: held.data.version() })
+}
+
+fn list_failing(
+    executor: &TurnExecutor,
+    consumer: Option<&PartitionTasks>,
+    grant: &Grant,
+    request: &ListRequest,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let with_failing_message = consumer.map(|consumer| consumer.failing_keys(grant.partition)).unwrap_or_default();
+    let store = &executor.store;
+    let held = store.owned(grant)?;
+
+    let mut keys = BTreeSet::new();
+    keys.extend(with_failing_message.iter().map(String::as_str));
+    keys.extend(held.data.timers.failing_keys());
+    keys.extend(held.publish_failures().map(|(key, _)| key));
+
+    let entries = keys.range::<str, _>(request.range()).map(|key| (*key, held.data.entry(key)));
+    let page = request.page_of(entries, store.change_max_bytes, store.clock.now());
+
+    Ok(UncommittedOutcome { outcome: inspection::encode(&page), version: held.data.version() })
+}
+
+fn get(
+    executor: &TurnExecutor,
+    consumer: Option<&PartitionTasks>,
+    grant: &Grant,
+    key: &str,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let now = executor.store.clock.now();
+
+    // The server calls the service under its own lock, so it is queried before the partition is locked.
+    let calls = executor.ring().and_then(|ring| waiting_calls(&ring.queued_operations(key.as_bytes())));
+    let backlog = consumer.and_then(|consumer| consumer.backlog_of(grant.partition, key));
+    let messages = backlog.map(|backlog| waiting_messages(backlog, now));
+    let turns = executor.recent_turns.of_key(key);
+
+    let held = executor.store.owned(grant)?;
+    let waiting = [calls, waiting_timer(&held, key, now), messages, waiting_publishes(&held, key, now)];
+
+    let report = KeyReport { held: None, waiting: waiting.into_iter().flatten().collect(), turns };
+    let report = serde_json::to_string(&report).map_err(ServiceError::internal)?;
+    let outcome = inspection::encode(&(inspection::get(&held.data, key, now), Some(report)));
+
+    Ok(UncommittedOutcome { outcome, version: held.data.version() })
+}
+
+fn waiting_calls(operations: &[String]) -> Option<WaitingWork> {
+    let mut calls = operations.iter().filter(|operation| !operation.starts_with('$'));
+    let (first, _headers) = split_headers(calls.next()?);
+    let count = 1 + calls.count() as u64;
+
+    Some(WaitingWork { name: Some(shortened(first)), ..WaitingWork::new(EventKind::Call, count) })
+}
+
+fn waiting_timer(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWork> {
+    let mut work = WaitingWork::new(EventKind::Timer, 1);
+    work.next_attempt = time_to_timer(&held.data.entry(key), now)?;
+
+    if let Some(attempts) = held.data.timers.attempts_of(key) {
+        work.attempts = attempts.failures;
+        work.last_error = attempts.last_error.map(str::to_owned);
+        work.next_attempt = attempts.retry_at.unwrap_or(now).since(now);
+    }
+
+    Some(work)
+}
+
+fn waiting_messages(backlog: LaneBacklog, now: Time) -> WaitingWork {
+    let mut work = WaitingWork::new(EventKind::Message, backlog.count);
+    work.sequence = Some(backlog.first_sequence);
+
+    if let Some(failure) = backlog.failure {
+        work.name = Some(shortened(&failure.subject));
+        work.attempts = failure.attempts;
+        work.last_error = Some(failure.error);
+        work.next_attempt = failure.retry_at.since(now);
+    }
+
+    work
+}
+
+fn waiting_publishes(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWork> {
+    let mut messages = held.data.messages_of(key);
+    let first = messages.next()?;
+
+    let mut work = WaitingWork::new(EventKind::Publish, 1 + messages.count() as u64);
+    work.name = Some(shortened(&held.data.outbox().get(&first)?.content.subject));
+
+    if let Some(failure) = held.failed_messages.get(&first) {
+        work.attempts = failure.attempts;
+        work.last_error = Some(failure.last_error.clone());
+        work.next_attempt = held.publish_retry_at.since(now);
+    }
+
+    Some(work)
+}
+
+/// The report must fit in one message with the largest state.
+fn shortened(name: &str) -> String {
+    format!("{name:.128}")
+}

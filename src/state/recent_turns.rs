@@ -1,0 +1,197 @@
+//! The last few turns of the keys that were recently active on this node. They are in memory, and have no bodies.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::handler::{TurnEvent, TurnInput};
+use super::report::{EventKind, TurnSummary};
+use crate::types::{Clock, Time};
+
+const TURNS_PER_KEY: usize = 8;
+/// A node has the turns of up to twice as many keys.
+const KEYS_PER_GENERATION: usize = 2048;
+const OPERATION_MAX_BYTES: usize = 64;
+
+enum TurnCause {
+    Call { operation: Box<str> },
+    Timer,
+    Message { sequence: u64 },
+}
+
+struct LoggedTurn {
+    cause: TurnCause,
+    attempt: u32,
+    started_at: Time,
+    /// `None` while it runs.
+    duration: Option<Duration>,
+    error_code: Option<String>,
+}
+
+impl LoggedTurn {
+    fn summary(&self, now: Time) -> TurnSummary {
+        let (kind, name, sequence) = match &self.cause {
+            TurnCause::Call { operation } => (EventKind::Call, Some(operation.to_string()), None),
+            TurnCause::Timer => (EventKind::Timer, None, None),
+            TurnCause::Message { sequence } => (EventKind::Message, None, Some(*sequence)),
+        };
+
+        let age = now.since(self.started_at);
+        let without_error = if self.duration.is_some() { "ok" } else { "running" };
+        let outcome = self.error_code.as_deref().unwrap_or(without_error).to_owned();
+
+        TurnSummary {
+            kind,
+            name,
+            sequence,
+            attempt: self.attempt,
+            outcome,
+            age,
+            duration: self.duration.unwrap_or(age),
+        }
+    }
+}
+
+type TurnsByKey = HashMap<Arc<str>, VecDeque<LoggedTurn>, foldhash::fast::RandomState>;
+
+/// When the current generation is full, the keys that have had no turn during it are dropped.
+#[derive(Default)]
+struct KeyGenerations {
+    current: TurnsByKey,
+    previous: TurnsByKey,
+}
+
+impl KeyGenerations {
+    fn get_mut(&mut self, key: &str) -> Option<&mut VecDeque<LoggedTurn>> {
+        self.current.get_mut(key).or_else(|| self.previous.get_mut(key))
+    }
+
+    fn push(&mut self, key: &Arc<str>, turn: LoggedTurn) {
+        if let Some(turns) = self.current.get_mut(key) {
+            return turns.push_back(turn);
+        }
+
+        let mut turns = self.previous.remove(key).unwrap_or_default();
+        turns.push_back(turn);
+
+        if self.current.len() == KEYS_PER_GENERATION {
+            std::mem::swap(&mut self.current, &mut self.previous);
+            self.current.clear();
+        }
+
+        self.current.insert(Arc::clone(key), turns);
+    }
+}
+
+pub(super) struct RecentTurns {
+    clock: Arc<dyn Clock>,
+    keys: Mutex<KeyGenerations>,
+}
+
+impl RecentTurns {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, keys: Mutex::default() }
+    }
+
+    fn keys(&self) -> MutexGuard<'_, KeyGenerations> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The key must have no other running turn.
+    pub(super) fn begin(&self, input: &TurnInput) -> RunningTurn<'_> {
+        let cause = match &input.event {
+            TurnEvent::Call(request, _) if request.operation.len() > OPERATION_MAX_BYTES => {
+                TurnCause::Call { operation: request.operation.chars().take(OPERATION_MAX_BYTES).collect() }
+            }
+            TurnEvent::Call(request, _) => TurnCause::Call { operation: request.operation.as_str().into() },
+            TurnEvent::Timer => TurnCause::Timer,
+            TurnEvent::Message(message) => TurnCause::Message { sequence: message.sequence },
+        };
+
+        let started_at = self.clock.now();
+        let turn = LoggedTurn { cause, attempt: input.attempt, started_at, duration: None, error_code: None };
+        self.keys().push(&input.key, turn);
+
+        RunningTurn { turns: self, key: Arc::clone(&input.key), has_ended: false }
+    }
+
+    fn end(&self, key: &str, error_code: Option<String>) {
+        let now = self.clock.now();
+        let mut keys = self.keys();
+        let Some(turns) = keys.get_mut(key) else { return };
+
+        if let Some(turn) = turns.back_mut() {
+            turn.duration = Some(now.since(turn.started_at));
+            turn.error_code = error_code;
+        }
+
+        if turns.len() > TURNS_PER_KEY {
+            turns.pop_front();
+        }
+    }
+
+    /// Newest first.
+    pub(super) fn of_key(&self, key: &str) -> Vec<TurnSummary> {
+        let now = self.clock.now();
+        let mut keys = self.keys();
+        let Some(turns) = keys.get_mut(key) else { return Vec::new() };
+
+        turns.iter().rev().take(TURNS_PER_KEY).map(|turn| turn.summary(now)).collect()
+    }
+}
+
+/// A turn that is recorded as cancelled unless it ends otherwise.
+pub(super) struct RunningTurn<'a> {
+    turns: &'a RecentTurns,
+    key: Arc<str>,
+    has_ended: bool,
+}
+
+impl RunningTurn<'_> {
+    pub(super) fn end(mut self, error_code: Option<String>) {
+        self.has_ended = true;
+        self.turns.end(&self.key, error_code);
+    }
+
+    /// Removes a turn that did not start after all, and returns its key.
+    pub(super) fn discard(mut self) -> Arc<str> {
+        self.has_ended = true;
+        self.turns.keys().get_mut(&self.key).and_then(VecDeque::pop_back);
+
+        Arc::clone(&self.key)
+    }
+}
+
+impl Drop for RunningTurn<'_> {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.turns.end(&self.key, Some("cancelled".to_owned()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{ManualClock, RequestId};
+
+    #[test]
+    fn the_record_is_bounded_and_a_busy_key_displaces_no_other() {
+        let turns = RecentTurns::new(Arc::new(ManualClock::default()));
+        let run = |key: &str| {
+            let id = RequestId::from_u128(0);
+            let input =
+                TurnInput { key: key.into(), id, attempt: 1, state: None, timer: None, event: TurnEvent::Timer };
+
+            turns.begin(&input).end(None);
+        };
+
+        run("quiet");
+        (0..10_000).for_each(|_| run("busy"));
+        assert_eq!(["quiet", "busy"].map(|key| turns.keys().get_mut(key).unwrap().len()), [1, TURNS_PER_KEY]);
+
+        (0..10_000).for_each(|number| run(&number.to_string()));
+        let keys = turns.keys();
+        assert!(keys.current.len() + keys.previous.len() <= 2 * KEYS_PER_GENERATION);
+    }
+}

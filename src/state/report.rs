@@ -1,0 +1,99 @@
+//! An owner's account of one key. It travels as JSON, so that later releases can add fields and kinds.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::inspection::KeyState;
+
+/// A key's data, the work that waits for it, and its last turns.
+///
+/// See [`StateClient::inspect`](super::StateClient::inspect) for an example.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyReport {
+    /// `None` if the ring holds nothing for the key.
+    pub held: Option<KeyState>,
+    /// At most one item of each kind.
+    pub waiting: Vec<WaitingWork>,
+    /// Up to eight turns on the current owner, newest first. A node has those of its 2,048 to 4,096 latest keys.
+    pub turns: Vec<TurnSummary>,
+}
+
+impl KeyReport {
+    /// Whether a timer or message of the key has failed, and waits for a retry.
+    pub fn is_failing(&self) -> bool {
+        self.waiting.iter().any(|work| work.last_error.is_some())
+    }
+}
+
+/// A kind of work for a key.
+///
+/// See [`StateClient::inspect`](super::StateClient::inspect) for an example.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum EventKind {
+    /// A call to the key.
+    Call,
+    /// The key's timer.
+    Timer,
+    /// A message of the consumed stream.
+    Message,
+    /// A message that the key has committed, and no stream has stored yet.
+    Publish,
+    /// A kind that a later release has added.
+    #[serde(other)]
+    Other,
+}
+
+/// The first item in one of a key's queues.
+///
+/// See [`StateClient::inspect`](super::StateClient::inspect) for an example.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WaitingWork {
+    /// The queue.
+    pub kind: EventKind,
+    /// A call's operation, or the start of a message's subject. A consumed message has one once it has failed.
+    pub name: Option<String>,
+    /// A consumed message's position in its stream.
+    pub sequence: Option<u64>,
+    /// The length of the queue on the owner, including this item.
+    pub count: u64,
+    /// The failed attempts of a timer or message on the current owner.
+    pub attempts: u32,
+    /// The start of the last attempt's error.
+    pub last_error: Option<String>,
+    /// The time until the next attempt. Zero if that is due or running.
+    pub next_attempt: Duration,
+}
+
+impl WaitingWork {
+    /// Work that is due, and has not failed.
+    pub(super) fn new(kind: EventKind, count: u64) -> Self {
+        Self { kind, name: None, sequence: None, count, attempts: 0, last_error: None, next_attempt: Duration::ZERO }
+    }
+}
+
+/// One run of the handler.
+///
+/// See [`StateClient::inspect`](super::StateClient::inspect) for an example.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TurnSummary {
+    /// The turn's cause.
+    pub kind: EventKind,
+    /// A call's operation.
+    pub name: Option<String>,
+    /// A consumed message's position in its stream.
+    pub sequence: Option<u64>,
+    /// As [`Turn::attempt`](super::Turn::attempt).
+    pub attempt: u32,
+    /// `ok`, `running`, `cancelled`, or the code of an error.
+    pub outcome: String,
+    /// The time since the turn began.
+    pub age: Duration,
+    /// How long it has run, without the wait for its replicas.
+    pub duration: Duration,
+}

@@ -156,7 +156,7 @@ bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='thr
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
-bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale' ROUNDS=5
+bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale release' ROUNDS=5 BASELINE=<another target/release>
 	$(BUILD_BASELINES)
 	python3 -B benches/table/state_rates.py $(ONLY)
 

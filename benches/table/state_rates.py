@@ -1,6 +1,7 @@
 """Measures stateful rings beside their baselines. Arguments select parts: see PARTS."""
 
 import json
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in
 from workers import ROUNDS, spread, wait_for_ring
 
 SECONDS = 2
+BASELINE = os.environ.get("BASELINE")
 CALL = '{"key":"key-%d","by":1}'
 TURN = '{"key":"key-%d","id":"0123456789abcdef0123456789abcdef","timer":null,"body":{"key":"key-1","by":1},"state":7}'
 
@@ -31,16 +33,23 @@ def compare(name: str, ours: Callable[[], float], baseline: Callable[[], float],
     print(f"{name}: {spread(results, digits)} beside {spread(baselines, digits)}; ratio {spread(ratios)}", flush=True)
 
 
-def start_sidecars(ground: Ground, ring: str, example: str, *flags: str) -> dict[str, tuple[int, int]]:
+def start_sidecars(
+    ground: Ground, ring: str, example: str, *flags: str, program: str = PROGRAM
+) -> dict[str, tuple[int, int]]:
     """Returns the ports of each sidecar and its worker."""
     ports = {f"w{number}": (free_port(), free_port()) for number in range(3)}
     for name, (port, worker_port) in ports.items():
         node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
         worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", "node", ROOT / "examples/workers" / example]
-        ground.start(PROGRAM, "sidecar", *node, *flags, *worker)
+        ground.start(program, "sidecar", *node, *flags, *worker)
 
     wait_for_ring(ground, ring, 3)
     return ports
+
+
+def owner_of_hot_key(ground: Ground, ring: str) -> str:
+    lookup = output(PROGRAM, "owner", "key-1", "--json", "--nats", ground.nats, "--platform", ring)
+    return str(json.loads(lookup)["owner"])
 
 
 def sidecars() -> None:
@@ -53,8 +62,7 @@ def sidecars() -> None:
             lambda: post_rate(plain["w0"][0], "/v1/call/add", 64, 1000, CALL),
         )
 
-        lookup = output(PROGRAM, "owner", "key-1", "--json", "--nats", ground.nats, "--platform", "stateful")
-        owner = json.loads(lookup)["owner"]
+        owner = owner_of_hot_key(ground, "stateful")
         other = next(name for name in stateful if name != owner)
 
         def hot_key(through: str) -> None:
@@ -71,13 +79,14 @@ def sidecars() -> None:
 class RustRing:
     """Three nodes with a Rust handler."""
 
-    def __init__(self, ground: Ground, name: str, keys: int) -> None:
+    def __init__(self, ground: Ground, name: str, keys: int, program: str = BARE) -> None:
+        self.program = program
         self.ground, self.name, self.keys, self.kills = ground, name, keys, 0
         self.pids = [self.start(number) for number in range(3)]
         wait_for_ring(ground, name, 3)
 
     def start(self, number: int) -> int:
-        return self.ground.start(BARE, "state", "node", self.ground.nats, self.name, f"n{number}")
+        return self.ground.start(self.program, "state", "node", self.ground.nats, self.name, f"n{number}")
 
     def run(self, program: str, *arguments: object) -> str:
         return output(BARE, "state", program, self.ground.nats, self.name, *arguments)
@@ -132,7 +141,29 @@ def scale() -> None:
         compare("seconds from kill -9 until all keys are served", large.failover, small.failover, digits=2)
 
 
+def release() -> None:
+    """Compares this build with another, whose programs are in the folder BASELINE."""
+    with Ground() as ground:
+        ours = start_sidecars(ground, "ours", "stateful.js", "--state")
+        theirs = start_sidecars(ground, "theirs", "stateful.js", "--state", program=f"{BASELINE}/nats-ring")
+
+        def rate(ring: str, ports: dict[str, tuple[int, int]], keys: int) -> Callable[[], float]:
+            port = ports[owner_of_hot_key(ground, ring)][0]
+            return lambda: post_rate(port, "/v1/call/add", 64, keys, CALL)
+
+        for keys in (1000, 1):
+            compare(f"calls/s to Node.js, {keys} keys", rate("ours", ours, keys), rate("theirs", theirs, keys))
+
+    for keys in (1000, 100_000):
+        with Ground() as ground:
+            our_ring = RustRing(ground, "ours", keys)
+            their_ring = RustRing(ground, "theirs", keys, f"{BASELINE}/bare")
+            compare(f"calls/s to a Rust handler, {keys} keys", our_ring.rate, their_ring.rate)
+
+
 PARTS = {"sidecars": sidecars, "library": library, "scale": scale}
+if BASELINE:
+    PARTS["release"] = release
 
 if __name__ == "__main__":
     for part in sys.argv[1:] or PARTS:

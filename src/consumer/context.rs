@@ -17,11 +17,12 @@ use super::letters::LetterStore;
 use super::notes::NoteKeeper;
 use super::options::StreamOptions;
 use super::relay::bucket::ProgressBucket;
+use super::relay::origin::StreamOrigin;
 use super::relay::position_store::PositionStore;
 use super::scheduler::Scheduler;
 use crate::connect::StreamClient;
 use crate::node::{NodeBuilder, StartError};
-use crate::service::{BoxError, Grant};
+use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::{Clock, PartitionCount, Process, RingName, Throttle, Time};
 
 /// Number of large messages in transit. The server disconnects a client that has 64 MiB waiting.
@@ -137,6 +138,11 @@ impl ConsumerContext {
         }
 
         was_queued
+    }
+
+    /// `None` unless the partition's state was imported.
+    pub(super) fn origin(&self, grant: &Grant) -> Result<Option<StreamOrigin>, ServiceError> {
+        self.positions.as_ref().map_or(Ok(None), |store| store.origin(grant))
     }
 
     pub(super) fn consumers(&self) -> ConsumerApi<'_> {

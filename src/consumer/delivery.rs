@@ -194,6 +194,7 @@ async fn handle_failure(
 
     let last_failure = MessageFailure {
         key: message.key.clone(),
+        sequence,
         subject: message.subject.clone(),
         attempts: message.attempt,
         error: failure.error.clone(),
@@ -260,7 +261,8 @@ async fn dead_letter(
         }
     }
 
-    let letter = DeadLetter::new(&consumer.ring, stream, message, reason);
+    let ring = consumer.origin(&partition.grant)?.map_or_else(|| consumer.ring.clone(), |origin| origin.ring);
+    let letter = DeadLetter::new(&ring, stream, message, reason);
     letters.store(&consumer.client, &*consumer.clock, letter).await?;
 
     Ok(true)

@@ -76,6 +76,7 @@ pub(crate) use operator::{LetterSelection, Redrive, StreamStatus, command_relay}
 pub(crate) use options::MESSAGE_TIMEOUT_MAX;
 pub use options::{StartPosition, StreamOptions};
 pub use prepared::setup::{StreamPlan, StreamSetup};
+pub(crate) use relay::origin::StreamOrigin;
 pub(crate) use relay::position::StreamPosition;
 pub(crate) use relay::position_store::{AlreadyFailed, PositionStore};
 #[cfg(feature = "cli")]

@@ -53,6 +53,7 @@ impl fmt::Display for BlockedMessage {
 #[derive(Clone)]
 pub(crate) struct MessageFailure {
     pub(crate) key: String,
+    pub(crate) sequence: u64,
     pub(crate) subject: String,
     pub(crate) attempts: u32,
     pub(crate) error: String,
@@ -128,6 +129,16 @@ impl<T> Scheduler<T> {
         }
     }
 
+    /// Drops all messages. Keeps the failures of unfinished ones, so that an operator can see them during a pause.
+    pub(super) fn restart(&mut self, start: &Checkpoint) {
+        let mut earlier = std::mem::replace(self, Self::new(start));
+
+        for (id, lane) in &mut self.lanes {
+            let failure = earlier.lanes.remove(id).and_then(|lane| lane.failure);
+            lane.failure = failure.filter(|failure| failure.sequence > lane.accepted);
+        }
+    }
+
     /// Adds the partition's next message.
     pub(super) fn push(&mut self, id: LaneId, sequence: u64, bytes: usize, message: T) {
         let bytes = weight_of(bytes);
@@ -149,6 +160,7 @@ impl<T> Scheduler<T> {
                     lane.waiting.push_back((unfinished, message));
                 } else {
                     lane.head = Some(unfinished);
+                    lane.failure.take_if(|failure| failure.sequence != sequence);
                     self.busy_lanes += 1;
                     self.ready.push_back((id, message));
                 }
@@ -216,8 +228,10 @@ impl<T> Scheduler<T> {
     pub(super) fn backlog_of(&self, id: LaneId) -> Option<LaneBacklog> {
         let lane = self.lanes.get(&id)?;
         let count = 1 + lane.waiting.len() as u64 + lane.shed;
+        let failure = lane.failure.as_deref().cloned();
+        let first_sequence = lane.head.map(|head| head.sequence).or_else(|| Some(failure.as_ref()?.sequence))?;
 
-        Some(LaneBacklog { count, first_sequence: lane.head?.sequence, failure: lane.failure.as_deref().cloned() })
+        Some(LaneBacklog { count, first_sequence, failure })
     }
 
     /// Whether more messages may be requested, after shedding those of blocked lanes if necessary.

@@ -204,7 +204,15 @@ impl PartitionTasks {
     }
 
     pub(crate) fn backlog_of(&self, partition: PartitionId, key: &str) -> Option<LaneBacklog> {
-        self.running().get(&partition)?.context.progress().scheduler.backlog_of(lane_of(key))
+        let mut backlog = self.running().get(&partition)?.context.progress().scheduler.backlog_of(lane_of(key))?;
+
+        if let Some(failure) = &mut backlog.failure
+            && self.context.is_paused.load(Ordering::Relaxed)
+        {
+            failure.error.push_str("; the ring has paused its stream");
+        }
+
+        Some(backlog)
     }
 
     /// The keys whose next message has failed on this node, in no particular order.

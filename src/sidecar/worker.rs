@@ -49,6 +49,8 @@ pub(super) struct WorkerInstance {
     has_responded: AtomicBool,
     /// Whether the last health check found it busy.
     is_busy: AtomicBool,
+    /// Whether it also responded to nothing else during that check.
+    is_silent: AtomicBool,
     /// The number of pending requests with each time limit.
     pending: Mutex<BTreeMap<Duration, usize>>,
     rejections: Mutex<Option<Rejections>>,
@@ -80,6 +82,14 @@ impl WorkerInstance {
 
     pub(super) fn is_busy(&self) -> bool {
         self.is_busy.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.is_silent.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_silent(&self, is_silent: bool) {
+        self.is_silent.store(is_silent, Ordering::Relaxed);
     }
 
     pub(super) fn rejections(&self) -> MutexGuard<'_, Option<Rejections>> {
@@ -213,6 +223,7 @@ impl Worker {
             let has_responded = instance.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
 
             instance.is_busy.store(result.as_ref().is_err_and(|failed| failed.is_busy), Ordering::Relaxed);
+            instance.set_silent(instance.is_busy() && !has_responded);
 
             let failed = match result.as_ref().map(|response| instance_id(response.headers())) {
                 Ok(None) => return format!("GET /health: {NO_INSTANCE_HEADER}"),

@@ -14,7 +14,7 @@ use super::executor::{TurnExecutor, UncommittedOutcome};
 use super::inspection::{decode, decode_extended, encode};
 use super::store::HeldPartition;
 use super::subjects::message_id;
-use crate::consumer::StreamPosition;
+use crate::consumer::{StreamOrigin, StreamPosition};
 use crate::service::{Grant, Request, ServiceError};
 use crate::types::{Epoch, RequestId, Version};
 
@@ -185,7 +185,7 @@ fn export(
 ) -> Result<UncommittedOutcome, ServiceError> {
     let now = executor.store.clock.now();
     let mut held = executor.store.owned(grant)?;
-    let origin = held.origin(grant);
+    let origin = held.origin_id(grant);
 
     let respond = |response: ExportResponse, version| {
         let items = if let ExportResponse::Page { items, .. } = &response { &items[..] } else { &[] };
@@ -203,7 +203,7 @@ fn export(
     if !held.data.applied.imported.by_partition().is_empty() {
         return Err(ServiceError::bad_request(format!(
             "partition {} has not reached the stream positions that were imported; export the ring once it has caught \
-             up with its stream",
+             up with its stream, which the keys of 'nats-ring state list --failing' prevent",
             grant.partition
         )));
     }
@@ -251,7 +251,7 @@ fn import_positions(
     executor: &TurnExecutor,
     grant: &Grant,
     PositionImport { id, start, sources }: PositionImport,
-    origin: Option<Uuid>,
+    origin: Option<StreamOrigin>,
     consumes: bool,
 ) -> Result<UncommittedOutcome, ServiceError> {
     let held = executor.store.owned(grant)?;
@@ -259,7 +259,7 @@ fn import_positions(
     let earlier_fingerprint = earlier.as_ref().map(|status| status.fingerprint);
 
     id.check_accepted(has_consumed(&held, consumes), earlier_fingerprint).map_err(ServiceError::bad_request)?;
-    let own_origin = held.origin(grant);
+    let own_id = held.origin_id(grant);
     drop(held);
 
     let mut unfinished_prefixes = earlier.map(|status| status.unfinished_prefixes).unwrap_or_default();
@@ -269,10 +269,15 @@ fn import_positions(
     let mut rows = vec![Row::ImportStatus(status), Row::Position(start)];
     rows.extend(sources.into_iter().map(Row::ImportedPosition));
 
-    let new_origin = origin.filter(|origin| *origin != own_origin && executor.has_portable_ids());
-    rows.extend(new_origin.map(Row::Origin));
+    let has_origin = match origin {
+        Some(origin) if origin.id == own_id => true,
+        Some(origin) if executor.has_portable_ids() => {
+            rows.push(Row::Origin(origin));
+            true
+        }
+        _ => false,
+    };
 
-    let has_origin = origin == new_origin.or(Some(own_origin));
     Ok(UncommittedOutcome { outcome: encode(&Some(has_origin)), ..commit(executor, grant, rows)? })
 }
 

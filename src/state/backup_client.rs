@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::backup::{
@@ -15,6 +14,7 @@ use super::client::StateClient;
 use super::data::frozen::KeyItem;
 use super::data::imported::SourcePosition;
 use super::inspection::{IMPORT_OPERATION, ImportRequest, decode, decode_extended, encode};
+use crate::consumer::StreamOrigin;
 use crate::rpc::{CallError, Caller, OneCall, Resend};
 use crate::service::ServiceError;
 use crate::types::{KeyHash, PartitionCount, PartitionId};
@@ -92,7 +92,7 @@ impl StateBackupClient {
         partition: PartitionId,
         id: &PositionImportId,
         sources: &[SourcePosition],
-        origin: Option<Uuid>,
+        origin: Option<&StreamOrigin>,
     ) -> Result<bool, CallError> {
         let start = SourcePosition::common_start(sources);
         let most_lanes = sources.iter().map(|source| source.lanes.len()).max().unwrap_or(0);

@@ -15,6 +15,7 @@ use super::inspection::{
 use super::report::KeyReport;
 use crate::rpc::{CallError, CallOptions, Caller, Rejection, Resend, WRITE_TIMEOUT};
 use crate::service::ServiceError;
+use crate::types::RequestId;
 
 const LIST_LIMIT_MAX: usize = 1000;
 const CONCURRENT_PARTITIONS: usize = 16;
@@ -40,18 +41,26 @@ const CONCURRENT_PARTITIONS: usize = 16;
 pub struct StateClient {
     caller: Arc<dyn Caller>,
     timeout: Duration,
+    /// `None` generates one for each change.
+    request_id: Option<RequestId>,
 }
 
 impl StateClient {
     /// Creates a client that calls through a [`Ring`](crate::Ring) or a [`RingClient`](crate::RingClient).
     pub fn new(caller: Arc<dyn Caller>) -> Self {
-        Self { caller, timeout: WRITE_TIMEOUT }
+        Self { caller, timeout: WRITE_TIMEOUT, request_id: None }
     }
 
     /// How long each request may take, including retries; 5 s by default.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// A client for one change, which has the caller's request ID.
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_request_id(&self, request_id: Option<RequestId>) -> Self {
+        Self { request_id, ..self.clone() }
     }
 
     /// Returns what the ring holds for the key, or `None` if it holds nothing. Does not wait for a running turn.
@@ -92,7 +101,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call, or if `json` is invalid, null or too large.
     pub async fn set(&self, key: &str, json: &str) -> Result<(), CallError> {
-        self.call(key, SET_OPERATION, Bytes::copy_from_slice(json.as_bytes()), Resend::Once(None)).await
+        self.call(key, SET_OPERATION, Bytes::copy_from_slice(json.as_bytes()), Resend::Once(self.request_id)).await
     }
 
     /// Deletes the key's state and timer, and returns whether it had either. Its committed messages are still
@@ -101,7 +110,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn delete(&self, key: &str) -> Result<bool, CallError> {
-        self.call(key, DELETE_OPERATION, inspection::encode(&false)?, Resend::Once(None)).await
+        self.call(key, DELETE_OPERATION, inspection::encode(&false)?, Resend::Once(self.request_id)).await
     }
 
     /// Like [`StateClient::delete`], and also discards the key's unpublished messages.
@@ -109,7 +118,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn purge(&self, key: &str) -> Result<bool, CallError> {
-        self.call(key, DELETE_OPERATION, inspection::encode(&true)?, Resend::Once(None)).await
+        self.call(key, DELETE_OPERATION, inspection::encode(&true)?, Resend::Once(self.request_id)).await
     }
 
     /// Discards the key's oldest unpublished message if the owner has failed to publish it, and returns whether it did.
@@ -119,7 +128,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn skip_message(&self, key: &str) -> Result<bool, CallError> {
-        self.call(key, SKIP_OPERATION, Bytes::new(), Resend::Once(None)).await
+        self.call(key, SKIP_OPERATION, Bytes::new(), Resend::Once(self.request_id)).await
     }
 
     /// Lists up to `limit` keys that start with `prefix` and have a state or a timer, in ascending order. To continue,

@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use uuid::Uuid;
 
 use super::data::rows::{MarkRow, Row};
 use super::durability::{CommitRule, check_replicas, commit_wait};
@@ -13,7 +12,7 @@ use super::service::StateService;
 use super::store::{MessageTicket, StateStore};
 use crate::consumer::{
     AlreadyFailed, ConsumerError, Handler, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream, PositionStore, StreamMessage,
-    StreamOptions, StreamPosition,
+    StreamOptions, StreamOrigin, StreamPosition,
 };
 use crate::node::WeakRing;
 use crate::service::{BoxError, Grant, ServiceError};
@@ -95,11 +94,11 @@ impl PositionStore for StateConsumer {
         Ok(held.data.applied.position.clone())
     }
 
-    fn origin(&self, grant: &Grant) -> Result<Option<Uuid>, ServiceError> {
-        Ok(self.store.owned(grant)?.data.applied.origin)
+    fn origin(&self, grant: &Grant) -> Result<Option<StreamOrigin>, ServiceError> {
+        Ok(self.store.owned(grant)?.data.applied.origin.clone())
     }
 
-    fn set_origin(&self, grant: &Grant, origin: Uuid) -> Result<(), ServiceError> {
+    fn set_origin(&self, grant: &Grant, origin: StreamOrigin) -> Result<(), ServiceError> {
         self.store.commit_rows(grant, vec![Row::Origin(origin)]).map(drop)
     }
 

@@ -22,7 +22,7 @@ use super::durability::{self, CommitRule};
 use super::full_reply::{CallerDetails, FullReply, bare_outcome};
 use super::handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
 use super::inspection::{self, time_to_timer};
-use super::recent_turns::RecentTurns;
+use super::recent_turns::{RecentTurns, RunningTurn};
 use super::stats::Counters;
 use super::store::StateStore;
 use super::subjects::PublishRules;
@@ -205,10 +205,13 @@ impl TurnExecutor {
         let operation = request.operation.clone();
         let state = entry.state.clone();
 
-        let id = RequestId::generate(&self.rng);
-        let input = self.input(&key, id, 1, entry, TurnEvent::Call(request, caller.headers));
+        let id = request.once.map_or_else(|| RequestId::generate(&self.rng), |dedup| dedup.id);
+        let attempt = self.store.owned(grant)?.attempts.start(id);
+        let input = self.input(&key, id, attempt, entry, TurnEvent::Call(request, caller.headers));
 
         let finish = |result: Result<TurnOutput, ServiceError>| {
+            self.store.slot(grant.partition).lock().attempts.finish(id);
+
             if result.as_ref().is_ok_and(|output| has_effect(&output.effects, state.as_deref())) {
                 return Err(ServiceError::internal(format!(
                     "nothing was changed: '{operation}' is declared as a read, but tried to change the state or timer, \
@@ -282,7 +285,7 @@ impl TurnExecutor {
                 return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version: held.data.version() });
             }
 
-            let id = ids::message_turn_id(message, held.origin(grant));
+            let id = ids::message_turn_id(message, held.origin_id(grant));
             (Arc::clone(message), id, held.data.entry(&key), mark)
         };
 
@@ -317,21 +320,24 @@ impl TurnExecutor {
         let is_timer = matches!(input.event, TurnEvent::Timer);
         let running = self.recent_turns.begin(&input);
 
+        let take_back = |running: RunningTurn<'_>, error| {
+            let key = running.discard();
+            let mut held = self.store.slot(grant.partition).lock();
+
+            match is_timer {
+                true => held.data.timers.undo_turn(&key),
+                false => held.attempts.undo(id),
+            }
+
+            Err(error)
+        };
+
         let finished = match self.handler.run(input).await {
             Ok(output) => self.check_output(&output).and_then(|()| finish(Ok(output))),
             Err(TurnError::Failed(error)) => finish(Err(error)),
             Err(TurnError::Interrupted(error)) => Err(deferred(error)),
-            Err(TurnError::NotStarted(error)) => {
-                let key = running.discard();
-                let mut held = self.store.slot(grant.partition).lock();
-
-                match is_timer {
-                    true => held.data.timers.undo_turn(&key),
-                    false => held.attempts.undo(id),
-                }
-
-                return Err(deferred(error));
-            }
+            Err(TurnError::Withheld(error)) => return take_back(running, error),
+            Err(TurnError::NotStarted(error)) => return take_back(running, deferred(error)),
         };
 
         running.end(error_code_of(&finished));
@@ -347,7 +353,7 @@ impl TurnExecutor {
     /// Gives a new timer an ID that follows from that of its turn.
     fn identify_timer(&self, turn: RequestId, effects: &mut TurnEffects) {
         if matches!(effects.timer, Update::Set(_)) && self.has_portable_ids() {
-            effects.timer_id = Some(ids::next_timer_id(turn));
+            effects.timer_id = ids::next_timer_id(turn);
         }
     }
 

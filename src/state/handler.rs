@@ -90,10 +90,12 @@ pub(crate) struct TurnOutput {
 pub(crate) enum TurnError {
     /// The caller gets this rejection or failure.
     Failed(ServiceError),
+    /// Like `Failed`, but the turn did not reach the handler, and does not count as an attempt.
+    Withheld(ServiceError),
     /// The handler went down during the turn. The ring repeats it, and the caller gets this `unavailable` error only at
     /// its deadline.
     Interrupted(ServiceError),
-    /// Like `Interrupted`, but the turn did not reach the handler, and does not count as an attempt.
+    /// Repeated like `Interrupted`, and not counted, like `Withheld`.
     NotStarted(ServiceError),
 }
 

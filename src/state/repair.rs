@@ -49,6 +49,7 @@ impl TurnExecutor {
 
         if changes_state {
             self.handler.on_repair(&key);
+            self.store.slot(grant.partition).lock().data.timers.retry_now(&key, self.store.clock.now());
         }
 
         Ok(finished)

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use uuid::Uuid;
 
 use super::backup::{ExportResponse, PositionImportId};
 use super::backup_client::StateBackupClient;
 use super::data::frozen::KeyItem;
 use super::data::imported::SourcePosition;
+use crate::consumer::StreamOrigin;
 use crate::node::Ring;
 use crate::rpc::{Caller, WRITE_TIMEOUT};
 use crate::service::BoxError;
@@ -21,7 +21,7 @@ const PAGE_BYTES: usize = 512;
 #[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct SimulatedBackup {
-    origin: Option<Uuid>,
+    origin: Option<StreamOrigin>,
     positions: Vec<SourcePosition>,
     items: Vec<(Arc<str>, KeyItem)>,
 }
@@ -39,7 +39,7 @@ impl SimulatedBackup {
         let mut backup = Self::default();
 
         for partition in partitions.ids() {
-            backup.read_partition(&client, partition, partitions).await?;
+            backup.read_partition(ring, &client, partition, partitions).await?;
         }
 
         Ok(backup)
@@ -47,6 +47,7 @@ impl SimulatedBackup {
 
     async fn read_partition(
         &mut self,
+        ring: &Ring,
         client: &StateBackupClient,
         partition: PartitionId,
         partitions: PartitionCount,
@@ -61,7 +62,7 @@ impl SimulatedBackup {
             };
 
             if let Some(progress) = progress {
-                self.origin = Some(progress.origin);
+                self.origin = Some(StreamOrigin::new(progress.origin, ring.status().ring));
                 self.positions.push(progress.into_source(partition, partitions, KeyHash::default()));
             }
 
@@ -80,7 +81,7 @@ impl SimulatedBackup {
         let id = PositionImportId::new(&self.positions, "")?;
 
         for partition in partitions.ids() {
-            client.import_positions(partition, &id, &self.positions, self.origin).await?;
+            client.import_positions(partition, &id, &self.positions, self.origin.as_ref()).await?;
         }
 
         for (key, item) in &self.items {

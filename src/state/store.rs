@@ -80,8 +80,8 @@ impl HeldPartition {
     }
 
     /// The ID of the first ring in the series of exports and imports that has led to this one.
-    pub(super) fn origin(&self, grant: &Grant) -> Uuid {
-        self.data.applied.origin.unwrap_or(grant.token.ring)
+    pub(super) fn origin_id(&self, grant: &Grant) -> Uuid {
+        self.data.applied.origin.as_ref().map_or(grant.token.ring, |origin| origin.id)
     }
 
     /// The keys whose next message has failed and still waits, oldest message first.

@@ -93,6 +93,11 @@ impl TimerTask<'_> {
             let due = self.take_due(&mut schedule, concurrency, now);
             attempts.extend(due.into_iter().map(|timer| self.attempt(timer, &warnings)));
 
+            // An operator's repair can bring a retry forward.
+            if schedule.retry_at != NEVER {
+                schedule.retry_at = schedule.retry_at.min(now + SLEEP_MAX);
+            }
+
             let has_room = schedule.room(TimerQueue::FirstAttempts, concurrency) > 0;
             let retry_at = if schedule.room(TimerQueue::Retries, concurrency) > 0 { schedule.retry_at } else { NEVER };
             let sleep = store.alarm.time().min(retry_at).since(now).min(SLEEP_MAX).min(store.clock.longest_sleep());

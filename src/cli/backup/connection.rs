@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use uuid::Uuid;
 
 use super::format::framing::RingKind;
 use super::pacing::RequestPacing;
@@ -11,14 +12,18 @@ use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
 use crate::client::RingClient;
+use crate::connect::Connection;
+use crate::consumer::StreamOrigin;
 use crate::rpc::CallError;
 use crate::state::{STATE_KIND, StateBackupClient};
-use crate::types::PartitionId;
+use crate::types::{PartitionId, RingName};
 
 /// For requests that are small, whatever a partition holds.
 const CONCURRENT_PARTITIONS: usize = 16;
 
 pub(super) struct RingConnection {
+    nats: Connection,
+    name: RingName,
     pub(super) kind: RingKind,
     pub(super) ring: Arc<RingClient>,
     pub(super) pacing: Arc<RequestPacing>,
@@ -47,7 +52,9 @@ impl RingConnection {
         let ring = Arc::new(client.ring_client().await?);
         let max_value_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
 
-        Ok(Self { kind, ring, max_value_bytes, pacing: Arc::new(RequestPacing::new(client.timeout())) })
+        let pacing = Arc::new(RequestPacing::new(client.timeout()));
+
+        Ok(Self { nats, name: client.platform.clone(), kind, ring, max_value_bytes, pacing })
     }
 
     pub(super) fn cache(&self) -> CacheClient {
@@ -57,6 +64,12 @@ impl RingConnection {
 
     pub(super) fn state(&self) -> Result<StateBackupClient, CliError> {
         StateBackupClient::new(self.ring.clone(), self.pacing.timeout()).map_err(|error| call_failure(error.into()))
+    }
+
+    pub(super) async fn read_origin(&self, id: Uuid) -> Result<StreamOrigin, CliError> {
+        let origin = StreamOrigin::read(&self.nats, &self.name, id).await;
+
+        origin.map_err(|error| CliError::new(Code::TryAgain, format!("cannot read the ring's progress: {error}")))
     }
 
     /// Sends a request to every partition, with retries, and returns the responses in the order of the partitions.

@@ -126,9 +126,13 @@ impl<'a> StateSource<'a> {
             let mut entry_lines = Vec::new();
 
             if let Some(progress) = progress {
-                let origin = self.writes_ids.then_some(progress.origin);
+                let origin = match self.writes_ids && partition.get() == 0 {
+                    true => Some(self.connection.read_origin(progress.origin).await?),
+                    false => None,
+                };
+
                 let position = progress.into_source(partition, self.connection.ring.partitions(), self.key_hash);
-                write_position(&mut first_lines, &position, origin);
+                write_position(&mut first_lines, &position, origin.as_ref());
 
                 spooled.records += 1;
                 spooled.has_position = true;

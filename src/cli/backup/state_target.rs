@@ -82,8 +82,8 @@ impl Target for StateTarget<'_> {
         let id = PositionImportId::new(&positions, self.prefix).map_err(|error| call_failure(error.into()))?;
         self.check_ring_accepts(&id).await?;
 
-        let origin = keyless.iter().find_map(|numbered| match numbered.record {
-            StateRecord::Position { origin, .. } => origin,
+        let origin = keyless.iter().find_map(|numbered| match &numbered.record {
+            StateRecord::Position { origin, .. } => origin.as_ref(),
             _ => None,
         });
 

@@ -238,7 +238,11 @@ async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArg
 
 async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
     if !connect(&client).await?.skip_message(&key).await.map_err(call_failure)? {
-        let message = format!("key '{}' has no message that failed in ring '{}'", one_line(&key), client.platform);
+        let message = format!(
+            "key '{}' has no message that failed in ring '{}'; for a consumed message, use 'nats-ring stream skip'",
+            one_line(&key),
+            client.platform
+        );
         return Err(CliError::new(Code::NotFound, message).into());
     }
 

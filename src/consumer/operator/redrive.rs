@@ -116,7 +116,7 @@ impl Redrive {
             bucket,
             letters,
             letter_subject: letter_subject.to_owned(),
-            id_prefix: id_prefix(ring, stream),
+            id_prefix: id_prefix(record.as_ref().map_or(ring, |record| record.letter_ring(ring)), stream),
             consumed,
             origin,
             hides_partition: record.is_none_or(|record| record.partition_token.is_some()),

@@ -15,7 +15,6 @@ use super::position::{StreamCut, StreamPosition};
 use super::shared::{FetchResult, RELAY_PARTITION, RelayedStream, StartedNode};
 use super::wire::{FetchOutcome, FetchRequest, FetchResponse, RelayRequest, fetch_subject};
 use crate::consumer::context::PartitionContext;
-use crate::consumer::scheduler::Scheduler;
 use crate::rpc::{Message, RequestError};
 use crate::service::BoxError;
 use crate::types::{CollectByInsertion, PartitionId};
@@ -106,7 +105,7 @@ impl Fetcher {
     /// Fetches the partition's messages after `position`, until the result is dropped.
     pub(super) fn add(&self, context: &Arc<PartitionContext>, position: StreamPosition) -> Arc<FetchedPartition> {
         let grant = &context.grant;
-        context.progress().scheduler = Scheduler::new(&position.checkpoint);
+        context.progress().scheduler.restart(&position.checkpoint);
 
         let partition = Arc::new(FetchedPartition {
             context: Arc::clone(context),

@@ -18,6 +18,7 @@ mod cursor;
 pub(super) mod durable;
 pub(super) mod enrolment;
 pub(super) mod fetcher;
+pub(super) mod origin;
 pub(super) mod partition;
 pub(super) mod position;
 pub(super) mod position_store;

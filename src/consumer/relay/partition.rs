@@ -57,7 +57,8 @@ async fn load(context: &PartitionContext, fetcher: &Fetcher) -> Result<StreamPos
 
     let selection = fetcher.stream.initial.selection.fingerprint();
     if ![0, selection].contains(&position.selection) {
-        return Err("its state was built with another --consume, --message-key or --filter".into());
+        let problem = "its state was built with another --consume, --message-key or --filter";
+        return Err(format!("{problem}; after a restore, repeat it in a new ring with the old settings").into());
     }
 
     Ok(StreamPosition { selection, ..position })
@@ -69,10 +70,8 @@ async fn load_with_origin(context: &PartitionContext, store: &dyn PositionStore)
     let position = store.load(&context.grant)?;
 
     if let Some(origin) = store.origin(&context.grant)? {
-        bucket.update(ORIGIN_KEY, |stored| *stored = Some(origin)).await?;
-    } else if position == StreamPosition::default()
-        && let Some(origin) = bucket.read(ORIGIN_KEY).await?
-    {
+        bucket.update(ORIGIN_KEY, |stored| *stored = Some(origin.clone())).await?;
+    } else if let Some(origin) = bucket.read(ORIGIN_KEY).await? {
         store.set_origin(&context.grant, origin)?;
     }
 

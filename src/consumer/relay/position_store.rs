@@ -1,8 +1,8 @@
 //! The interface to a service that keeps the effects of the messages.
 
 use async_trait::async_trait;
-use uuid::Uuid;
 
+use super::origin::StreamOrigin;
 use super::position::StreamPosition;
 use crate::consumer::handler::StreamMessage;
 use crate::service::{Grant, ServiceError};
@@ -15,10 +15,10 @@ pub(crate) trait PositionStore: Send + Sync + 'static {
     /// Stores the position after the effects so far, and waits until it would survive a failover.
     async fn commit(&self, grant: &Grant, position: &StreamPosition) -> Result<(), ServiceError>;
 
-    /// The ID of the ring whose consumption the partition continues, if its state was imported.
-    fn origin(&self, grant: &Grant) -> Result<Option<Uuid>, ServiceError>;
+    /// The ring whose consumption the partition continues, if its state was imported.
+    fn origin(&self, grant: &Grant) -> Result<Option<StreamOrigin>, ServiceError>;
 
-    fn set_origin(&self, grant: &Grant, origin: Uuid) -> Result<(), ServiceError>;
+    fn set_origin(&self, grant: &Grant, origin: StreamOrigin) -> Result<(), ServiceError>;
 
     /// Records durably that a message must never take effect. From then on its attempts fail with [`AlreadyFailed`], on
     /// any owner, until its key moves on. Returns false if the message is finished already.

@@ -9,6 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::position::{PositionVersion, StreamCut};
 use super::skipped::SkippedRanges;
+use crate::types::RingName;
 
 /// More than a relay ever holds. It keeps a damaged record from exhausting the memory.
 const UNFINISHED_MAX: u64 = 1 << 20;
@@ -56,6 +57,11 @@ pub(in crate::consumer) struct RelayRecord {
     pub(super) created: String,
     /// The ring began after this sequence.
     pub(super) start: u64,
+    /// After a restore: the start and the name in its `StreamOrigin`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) origin_start: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) origin_ring: Option<RingName>,
     /// Messages up to this sequence are finished, except the `unfinished` ones.
     pub(in crate::consumer) through: u64,
     pub(in crate::consumer) unfinished: SequenceRuns,
@@ -86,6 +92,11 @@ pub(in crate::consumer) struct RelayRecord {
 }
 
 impl RelayRecord {
+    /// The name in the IDs of the ring's dead letters.
+    pub(in crate::consumer) fn letter_ring<'a>(&'a self, own_name: &'a RingName) -> &'a RingName {
+        self.origin_ring.as_ref().unwrap_or(own_name)
+    }
+
     /// All messages before this sequence are finished.
     pub(in crate::consumer) fn position(&self) -> u64 {
         self.unfinished.0.first().copied().unwrap_or(self.through + 1)

@@ -31,12 +31,16 @@ impl SkippedRanges {
 
         for (first, last) in all {
             match self.0.last_mut() {
-                Some((_, end)) if first <= *end + 1 => *end = last.max(*end),
+                Some((_, end)) if first <= end.saturating_add(1) => *end = last.max(*end),
                 _ => self.0.push((first, last)),
             }
         }
 
         self.0.drain(..self.0.len().saturating_sub(RANGES_MAX));
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.add(other.0);
     }
 
     pub(super) fn forget_after(&mut self, sequence: u64) {

@@ -18,7 +18,7 @@ use super::source::RelaySource;
 use super::window::{MissedRange, WindowOutput};
 use crate::consumer::context::PartitionContext;
 use crate::coord::Revision;
-use crate::service::BoxError;
+use crate::service::{BoxError, Grant};
 
 /// The time between records. It is shorter while acknowledgements wait for them, because a stream may be nearly full.
 const RECORD_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,7 +38,9 @@ pub(in crate::consumer) async fn run_beside(
     partition: &PartitionContext,
     stopped: impl Future<Output = ()>,
 ) {
-    let Some(record) = partition.retry_until_stopping("cannot load the ring's progress", || load(stream)).await else {
+    let Some(record) =
+        partition.retry_until_stopping("cannot load the ring's progress", || load(stream, &partition.grant)).await
+    else {
         return;
     };
 
@@ -72,12 +74,16 @@ pub(in crate::consumer) async fn run_beside(
     let _ = timeout(LAST_RECORD_TIMEOUT, finish).await;
 }
 
-async fn load(stream: &RelayedStream) -> Result<RelayRecord, BoxError> {
+async fn load(stream: &RelayedStream, grant: &Grant) -> Result<RelayRecord, BoxError> {
     let enrolment = Enrolment::new(stream.consumer.consumers(), &stream.consumer.ring, &stream.consumer.bucket);
-    let record = enrolment.find().await?.unwrap_or_else(|| stream.initial.clone());
+    let mut record = enrolment.find().await?.unwrap_or_else(|| stream.initial.clone());
 
     if record.selection != stream.initial.selection {
         return Err(format!("this ring consumes with {}", record.selection).into());
+    }
+
+    if let Some(origin) = stream.consumer.origin(grant)? {
+        origin.apply_to(&mut record);
     }
 
     Ok(record)

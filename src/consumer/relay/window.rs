@@ -399,6 +399,7 @@ impl RelayWindow {
 
         self.record.skipped.forget_after(after);
         self.record.start = self.record.start.min(after);
+        self.record.origin_start = self.record.origin_start.map(|start| start.min(after));
         self.rewind(after);
     }
 
@@ -496,10 +497,13 @@ impl RelayWindow {
     /// State that has gone back needs messages that the relay has dropped.
     fn rewind_if_rolled_back(&mut self, index: usize, position: &StreamPosition) {
         let relied_on = std::mem::replace(&mut self.record.versions[index], position.version);
-        let floor = position.checkpoint.floor();
+        let floor = match position.checkpoint.through {
+            0 => self.record.origin_start.unwrap_or(self.record.start),
+            _ => position.checkpoint.floor(),
+        };
 
         // State can outlive the record, and a new record begins at the start position.
-        let predates_record = position.checkpoint.through > 0 && floor < self.record.start;
+        let predates_record = floor < self.record.start;
         if predates_record {
             self.record.start = floor;
             self.record.expected_gaps.count = 0;

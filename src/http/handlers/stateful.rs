@@ -220,7 +220,8 @@ pub(in crate::http) async fn set(
     reject_encoded(&headers)?;
 
     let json = str::from_utf8(&body.bytes).map_err(|_| ApiError::bad_request("the state must be JSON in UTF-8"))?;
-    state.client.set(&key, json).await.map_err(ServiceError::from)?;
+    let client = state.client.with_request_id(callers_request_id(&uri, &headers, "$set", key.as_bytes())?);
+    client.set(&key, json).await.map_err(ServiceError::from)?;
 
     Ok(StatusCode::NO_CONTENT)
 }
@@ -236,9 +237,10 @@ pub(in crate::http) async fn delete(
     principal.require_key(key.as_bytes())?;
     reject_conditions(&headers)?;
 
+    let client = state.client.with_request_id(callers_request_id(&uri, &headers, "$delete", key.as_bytes())?);
     let was_deleted = match bool_parameter(uri.query().unwrap_or_default(), "purge")? {
-        true => state.client.purge(&key).await,
-        false => state.client.delete(&key).await,
+        true => client.purge(&key).await,
+        false => client.delete(&key).await,
     };
 
     if was_deleted.map_err(ServiceError::from)? { Ok(StatusCode::NO_CONTENT) } else { Err(no_state()) }

@@ -134,6 +134,7 @@ pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(),
     if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
         let advice = match nearest_name(name, known.iter().copied()) {
             Some(nearest) => format!("did you mean \"{nearest}\"?"),
+            None if known.is_empty() => "expected none".to_owned(),
             None => format!("expected one of: {}", known.join(", ")),
         };
 

@@ -45,9 +45,7 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 /// A turn waits this long for its isolation. The ring then repeats it, without delaying a handoff.
 const ISOLATION_WAIT: Duration = Duration::from_millis(100);
 /// After a failed request, a health check that takes longer may have waited for a new process.
-const SURVIVAL_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// The retries of requests that broke together are spread over this time, so that each can fail by itself.
-const RETRY_SPREAD_MS: u64 = 250;
+const SURVIVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the worker has broken a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -182,6 +180,7 @@ impl StatefulWorker {
         let is_congested = is_shed || BootClock.now().since(started_at) >= QUEUE_DELAY_MAX;
         self.timer_window.adjust(is_congested);
         self.is_behind.store(response.is_none(), Ordering::Relaxed);
+        self.instance().set_silent(response.is_none() && !has_responded);
 
         // In a server with few threads, the check waits behind the other requests, or is shed like them.
         if has_responded && (is_shed || response.is_none()) {
@@ -257,15 +256,14 @@ impl StatefulWorker {
 
     /// Waits for up to `patience` while the worker is busy.
     async fn run_turn(&self, input: &TurnInput, patience: Duration) -> Result<TurnOutput, TurnError> {
-        let trial = self.suspects.admit(self.work_of(input), ISOLATION_WAIT).await?;
+        let trial = self.suspects.admit(self.work_of(input), ISOLATION_WAIT).await.map_err(TurnError::Withheld)?;
         let trial = trial.ok_or_else(|| TurnError::NotStarted(isolation_error()))?;
         self.check_ready(input)?;
 
-        // A worker that the previous suspect has crashed still accepts connections for a moment.
-        if trial.is_suspect()
-            && let Ok(Err(error)) = Box::pin(timeout(patience / 2, self.get_health())).await
-        {
-            return Err(TurnError::NotStarted(not_executed(&format!("the worker is down: {error}"))));
+        // A worker that has just failed, or its proxy, can still accept connections.
+        let follows_failure = trial.is_suspect() || (input.attempt > 1 && is_repeatable_call(input));
+        if follows_failure && Box::pin(self.is_healthy_now()).await == Some(false) {
+            return Err(TurnError::NotStarted(not_executed("the worker is down: its health check fails")));
         }
 
         let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
@@ -279,7 +277,10 @@ impl StatefulWorker {
         }
 
         // A worker that is starting or stopping responds with 503, and its proxy with 502.
-        if matches!(response.status().as_u16(), 502 | 503) && Box::pin(self.is_healthy_now()).await == Some(false) {
+        if matches!(response.status().as_u16(), 502 | 503)
+            && is_repeatable_call(input)
+            && Box::pin(self.is_healthy_now()).await == Some(false)
+        {
             return Err(TurnError::Interrupted(not_executed(&failure_of(&response).message)));
         }
 
@@ -300,15 +301,19 @@ impl StatefulWorker {
             // Timers and messages are retried anyway, and must leave their key free for an operator.
             return Err(match input.event {
                 TurnEvent::Call(..) => TurnError::NotStarted(error),
-                TurnEvent::Timer | TurnEvent::Message(_) => TurnError::Failed(error),
+                TurnEvent::Timer | TurnEvent::Message(_) => TurnError::Withheld(error),
             });
         }
 
-        if self.is_behind.load(Ordering::Relaxed) {
-            self.pool.check_backlog()?;
+        if !self.is_behind.load(Ordering::Relaxed) {
+            return Ok(());
         }
 
-        Ok(())
+        // A worker that responds to nothing is about to be restarted.
+        self.pool.check_backlog().map_err(|overload| match self.instance().is_silent() {
+            true => TurnError::NotStarted(not_executed("the worker has stopped responding")),
+            false => TurnError::Withheld(overload),
+        })
     }
 
     async fn acquire_permit(&self, patience: Duration) -> Result<SemaphorePermit<'_>, ServiceError> {
@@ -332,7 +337,7 @@ impl StatefulWorker {
         let mut result = exchange.result(nulls);
 
         if !is_checked && result.as_ref().map_or(true, |result| deletes_by_null(result, input)) {
-            result = exchange.result(Box::pin(self.fetch_nulls()).await?);
+            result = exchange.result(Box::pin(self.fetch_nulls(input)).await?);
         }
 
         match passthrough {
@@ -341,10 +346,13 @@ impl StatefulWorker {
         }
     }
 
-    async fn fetch_nulls(&self) -> Result<Nulls, TurnError> {
+    async fn fetch_nulls(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
         let offered = self.get_health().await.and_then(|response| self.read_health(&response));
 
-        offered.map(|offered| offered.nulls).map_err(|error| TurnError::Interrupted(not_executed(&error.to_string())))
+        offered.map(|offered| offered.nulls).map_err(|error| {
+            let error = not_executed(&error.to_string());
+            if is_repeatable_call(input) { TurnError::Interrupted(error) } else { TurnError::Failed(error) }
+        })
     }
 
     /// `None` if the reply is only a body. An owner of release 0.4 would replay a full reply as if it were one.
@@ -382,7 +390,7 @@ impl StatefulWorker {
                     return Ok(response);
                 }
                 Err(error) if error.kind == ExchangeErrorKind::NotSent => {
-                    trial.end(Evidence::NotSent);
+                    trial.end(Evidence::None);
                     return Err(TurnError::NotStarted(not_executed(&error.reason)));
                 }
                 Err(error) if error.kind == ExchangeErrorKind::TooLarge => {
@@ -402,7 +410,7 @@ impl StatefulWorker {
             }
 
             tracing::warn!(key = ?input.key, path, reason = error.reason, "the worker failed during a turn");
-            return Err(Box::pin(self.end_broken_turn(input, trial, cause, &error.reason)).await);
+            return Err(end_broken_turn(input, trial, cause, &error.reason));
         }
     }
 
@@ -429,28 +437,6 @@ impl StatefulWorker {
         Some(response.is_ok_and(|response| !response.status().is_server_error()))
     }
 
-    async fn end_broken_turn(
-        &self,
-        input: &TurnInput,
-        trial: Trial<'_>,
-        cause: DisconnectCause,
-        reason: &str,
-    ) -> TurnError {
-        // An isolated suspect has harmed no other request only because there was none.
-        if cause == DisconnectCause::OwnRequest && !trial.is_isolated() {
-            trial.end(Evidence::Survived);
-            return own_failure(input, reason);
-        }
-
-        trial.end(Evidence::Crashed);
-
-        if cause == DisconnectCause::Unclear {
-            sleep(Duration::from_millis(self.work_of(input).id.key_hash % RETRY_SPREAD_MS)).await;
-        }
-
-        TurnError::Interrupted(not_executed(reason))
-    }
-
     fn request(&self, path: &str, body: &Bytes) -> Result<Request<Full<Bytes>>, ServiceError> {
         let mut request = self.url.request(Method::POST, path);
         request = request.header(CONTENT_TYPE, JSON_TYPE).header(CONTENT_LENGTH, body.len());
@@ -461,6 +447,31 @@ impl StatefulWorker {
 
         request.body(Full::new(body.clone())).map_err(ServiceError::internal)
     }
+}
+
+fn end_broken_turn(input: &TurnInput, trial: Trial<'_>, cause: DisconnectCause, reason: &str) -> TurnError {
+    // An isolated suspect has harmed no other request only because there was none.
+    if cause == DisconnectCause::OwnRequest && !trial.is_isolated() {
+        // The consumer limits the attempts of a message, as after a 500.
+        let is_message = matches!(input.event, TurnEvent::Message(_));
+        trial.end(if is_message { Evidence::None } else { Evidence::FailedAlone });
+
+        return own_failure(input, reason);
+    }
+
+    // The usual cause is a deploy. After a crash, all calls are repeated together, which says nothing new.
+    if is_repeatable_call(input) && input.attempt == 1 && !trial.is_suspect() {
+        trial.end(Evidence::None);
+        return TurnError::Interrupted(not_executed(reason));
+    }
+
+    trial.end(Evidence::Crashed);
+    TurnError::Failed(not_executed(reason))
+}
+
+/// Without a request ID, a call that ran again would have another turn ID.
+fn is_repeatable_call(input: &TurnInput) -> bool {
+    matches!(&input.event, TurnEvent::Call(request, _) if request.once.is_some())
 }
 
 /// The error of a turn that got no response through its own fault.

@@ -14,7 +14,7 @@ use crate::types::Time;
 const RETENTION: Duration = Duration::from_secs(600);
 const SUSPECTS_MAX: usize = 100_000;
 /// Keeps a message under 16 KiB.
-const REPORTS_PER_MESSAGE: usize = 128;
+const REPORTS_PER_MESSAGE: usize = 100;
 
 /// The standing of one piece of work. Sidecars exchange these as JSON.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -23,6 +23,8 @@ pub(super) struct CrashReport {
     /// Zero once the worker has survived it.
     pub(super) crashes: u32,
     pub(super) held_ms: u32,
+    /// Whether its last crash broke no other request.
+    pub(super) fails_alone: bool,
 }
 
 #[derive(Default, Clone, Copy)]
@@ -30,6 +32,7 @@ struct Suspicion {
     crashes: u32,
     changed_at: Time,
     held_until: Time,
+    fails_alone: bool,
 }
 
 /// An attempt that got no response.
@@ -39,6 +42,7 @@ pub(super) struct UnansweredAttempt {
     pub(super) sent_at: Time,
     pub(super) ended_at: Time,
     pub(super) instance: Arc<WorkerInstance>,
+    pub(super) fails_alone: bool,
 }
 
 #[derive(Default)]
@@ -53,9 +57,9 @@ pub(super) struct CrashCounts {
 impl CrashCounts {
     pub(super) fn report_of(&self, work: WorkId, now: Time) -> CrashReport {
         let current = self.suspicions.get(&work).filter(|suspicion| now.since(suspicion.changed_at) < RETENTION);
-        let Suspicion { crashes, held_until, .. } = current.copied().unwrap_or_default();
+        let Suspicion { crashes, held_until, fails_alone, .. } = current.copied().unwrap_or_default();
 
-        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32 }
+        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32, fails_alone }
     }
 
     pub(super) fn record_survival(&mut self, work: WorkId) {
@@ -72,7 +76,12 @@ impl CrashCounts {
         let crashes = known.crashes.max(attempt.earlier_crashes.saturating_add(1));
         let hold = hold_after(crashes, attempt.ended_at.since(attempt.sent_at));
 
-        CrashReport { work, crashes, held_ms: known.held_ms.max(hold.as_millis() as u32) }
+        CrashReport {
+            work,
+            crashes,
+            held_ms: known.held_ms.max(hold.as_millis() as u32),
+            fails_alone: attempt.fails_alone,
+        }
     }
 
     pub(super) fn record_crash(&mut self, work: WorkId, attempt: &UnansweredAttempt, now: Time) {
@@ -105,13 +114,14 @@ impl CrashCounts {
     /// Gives the key's held work another attempt.
     pub(super) fn end_holds(&mut self, key_hash: u64) {
         for (work, suspicion) in self.suspicions.iter_mut().filter(|(work, _)| work.key_hash == key_hash) {
+            suspicion.crashes = suspicion.crashes.min(CRASHES_TO_ISOLATE);
             suspicion.held_until = Time::ZERO;
             self.unreported.insert(*work);
         }
     }
 
     /// A key has one owner at a time, so the latest report is the right one.
-    pub(super) fn adopt(&mut self, CrashReport { work, crashes, held_ms }: CrashReport, now: Time) {
+    pub(super) fn adopt(&mut self, CrashReport { work, crashes, held_ms, fails_alone }: CrashReport, now: Time) {
         if crashes == 0 {
             self.unanswered.remove(&work);
             self.suspicions.remove(&work);
@@ -127,19 +137,19 @@ impl CrashCounts {
         }
 
         let held_until = now + Duration::from_millis(held_ms.into());
-        self.suspicions.insert(work, Suspicion { crashes, changed_at: now, held_until });
+        self.suspicions.insert(work, Suspicion { crashes, changed_at: now, held_until, fails_alone });
     }
 
     pub(super) fn has_reports(&self) -> bool {
         !self.unreported.is_empty()
     }
 
-    /// The reports for one message. They count an unanswered attempt as a crash, because the work can reach its next
-    /// owner before this node knows that its worker hangs.
+    /// The reports for one message. While the worker is silent, they count an unanswered attempt as a crash, because
+    /// the work can reach its next owner before that worker counts as failed.
     pub(super) fn take_reports(&mut self, now: Time) -> Vec<CrashReport> {
         let changed = Vec::from_iter(std::iter::from_fn(|| self.unreported.pop_first()).take(REPORTS_PER_MESSAGE));
 
-        let report = |work| match self.unanswered.get(&work) {
+        let report = |work| match self.unanswered.get(&work).filter(|attempt| attempt.instance.is_silent()) {
             Some(attempt) => self.report_after_crash(work, attempt, now),
             None => self.report_of(work, now),
         };
@@ -160,7 +170,13 @@ mod tests {
     }
 
     fn attempt_after(earlier_crashes: u32) -> UnansweredAttempt {
-        UnansweredAttempt { earlier_crashes, sent_at: at(0), ended_at: at(0), instance: Arc::default() }
+        UnansweredAttempt {
+            earlier_crashes,
+            sent_at: at(0),
+            ended_at: at(0),
+            instance: Arc::default(),
+            fails_alone: false,
+        }
     }
 
     /// The seconds at which work that always crashes the worker is sent, if another node attempts it every second.
@@ -171,7 +187,7 @@ mod tests {
 
             let [owner, other] = &mut nodes;
             let CrashReport { crashes, held_ms, .. } = owner.report_of(work.id, now);
-            if isolation_of(work, crashes, Duration::from_millis(held_ms.into())).is_err() {
+            if isolation_of(work, crashes, Duration::from_millis(held_ms.into()), false).is_err() {
                 return false;
             }
 
@@ -213,13 +229,17 @@ mod tests {
     }
 
     #[test]
-    fn an_unanswered_attempt_counts_on_other_nodes_at_once_and_here_when_its_instance_has_failed() {
+    fn an_unanswered_attempt_counts_elsewhere_if_its_instance_is_silent_and_here_once_that_has_failed() {
         let work = Work::call(b"key", "add", b"").id;
         let attempt = attempt_after(0);
         let instance = Arc::clone(&attempt.instance);
 
         let mut counts = CrashCounts::default();
         counts.record_silence(work, attempt, at(0));
+        assert_eq!(counts.take_reports(at(0))[0].crashes, 0, "the worker is only slow");
+
+        instance.set_silent(true);
+        counts.blame_unanswered(at(0));
         assert_eq!(counts.take_reports(at(0))[0].crashes, 1);
 
         let mut crashes_at = |second| {

@@ -23,17 +23,19 @@ use crate::types::{BootClock, Clock, ErrorCode, NodeName, Time, run_catching_pan
 
 use counts::{CrashCounts, CrashReport, UnansweredAttempt};
 pub(super) use policy::Work;
-use policy::{CRASHES_TO_ISOLATE, Isolation, RESERVATION_TIME, RunningWork, WorkId, isolation_of};
+use policy::{GROUP_INTERVAL, Isolation, RunningWork, WorkId, isolation_of};
 
 const UNREAD_MESSAGES_MAX: usize = 1024;
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether an attempt has crashed the worker.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Evidence {
-    NotSent,
+    None,
     Survived,
     Crashed,
+    /// It may have ended one of the worker's processes, but no other request.
+    FailedAlone,
     /// It counts as a crash if the instance fails before the work gets a response.
     Unanswered,
 }
@@ -42,7 +44,7 @@ impl Evidence {
     /// The meaning of an exchange's error. `unknown` stands for no complete response.
     pub(super) fn of(error: Option<&ServiceError>) -> Self {
         match error {
-            Some(error) if error.is_retryable() => Self::NotSent,
+            Some(error) if error.is_retryable() => Self::None,
             Some(error) if error.code == ErrorCode::Unknown.as_str() => Self::Unanswered,
             _ => Self::Survived,
         }
@@ -93,7 +95,7 @@ impl CrashSuspects {
                 return Ok(trial);
             }
 
-            let wait = deadline.since(now).min(RESERVATION_TIME / 4);
+            let wait = deadline.since(now).min(GROUP_INTERVAL);
             let _ = Box::pin(timeout(wait, attempt_ended)).await;
             now = BootClock.now();
         }
@@ -101,8 +103,8 @@ impl CrashSuspects {
 
     fn try_admit(&self, work: Work, now: Time) -> Result<Option<Trial<'_>>, ServiceError> {
         let mut state = self.state();
-        let CrashReport { crashes, held_ms, .. } = state.counts.report_of(work.id, now);
-        let isolation = isolation_of(work, crashes, Duration::from_millis(held_ms.into()))?;
+        let CrashReport { crashes, held_ms, fails_alone, .. } = state.counts.report_of(work.id, now);
+        let isolation = isolation_of(work, crashes, Duration::from_millis(held_ms.into()), fails_alone)?;
 
         if !state.running.try_start(isolation, now) {
             return Ok(None);
@@ -203,7 +205,7 @@ impl Trial<'_> {
     }
 
     pub(super) fn is_isolated(&self) -> bool {
-        self.crashes >= CRASHES_TO_ISOLATE
+        matches!(self.isolation, Isolation::Apart | Isolation::Alone)
     }
 
     /// Names the instance that is about to receive the work, and returns the time.
@@ -220,13 +222,18 @@ impl Trial<'_> {
 
     fn record_in(&mut self, counts: &mut CrashCounts) {
         let Some((instance, sent_at)) = self.sent.take() else { return };
-        let attempt =
-            || UnansweredAttempt { earlier_crashes: self.crashes, sent_at, ended_at: BootClock.now(), instance };
+        let attempt = || UnansweredAttempt {
+            earlier_crashes: self.crashes,
+            sent_at,
+            ended_at: BootClock.now(),
+            instance,
+            fails_alone: self.evidence == Evidence::FailedAlone,
+        };
 
         match self.evidence {
-            Evidence::NotSent => {}
+            Evidence::None => {}
             Evidence::Survived => counts.record_survival(self.work),
-            Evidence::Crashed => counts.record_crash(self.work, &attempt(), BootClock.now()),
+            Evidence::Crashed | Evidence::FailedAlone => counts.record_crash(self.work, &attempt(), BootClock.now()),
             Evidence::Unanswered => counts.record_silence(self.work, attempt(), BootClock.now()),
         }
     }

@@ -21,8 +21,10 @@ const FIRST_HOLD_MAX: Duration = Duration::from_secs(60);
 /// Holds double up to this multiple of the first, or up to `FIRST_HOLD_MAX` if that is longer.
 const HOLD_GROWTH_MAX: u32 = 5;
 const GROUP_SIZE: usize = 8;
+/// The members of a group start this far apart, so that those that fail by themselves do not seem to fail together.
+pub(super) const GROUP_INTERVAL: Duration = Duration::from_millis(35);
 /// A reservation lapses unless its work asks again within this time.
-pub(super) const RESERVATION_TIME: Duration = Duration::from_millis(500);
+const RESERVATION_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WorkKind {
@@ -38,12 +40,12 @@ enum WorkKind {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::sidecar) struct Work {
     kind: WorkKind,
-    pub(in crate::sidecar) id: WorkId,
+    pub(super) id: WorkId,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
-pub(in crate::sidecar) struct WorkId {
-    pub(in crate::sidecar) key_hash: u64,
+pub(super) struct WorkId {
+    pub(super) key_hash: u64,
     event_hash: u64,
 }
 
@@ -83,11 +85,16 @@ pub(super) enum Isolation {
     Alone,
 }
 
-/// How to run work that has seen this many crashes.
+/// How to run work that has seen this many crashes. If it `fails_alone`, it is known to be the cause.
 ///
 /// # Errors
 /// The work is *held*. The error of a message counts towards its dead letter.
-pub(super) fn isolation_of(work: Work, crashes: u32, held_for: Duration) -> Result<Isolation, ServiceError> {
+pub(super) fn isolation_of(
+    work: Work,
+    crashes: u32,
+    held_for: Duration,
+    fails_alone: bool,
+) -> Result<Isolation, ServiceError> {
     let seconds = held_for.as_secs() + 1;
     let describe =
         |name| format!("the worker failed {crashes} times during this {name}, so it is held for {seconds} s");
@@ -104,6 +111,7 @@ pub(super) fn isolation_of(work: Work, crashes: u32, held_for: Duration) -> Resu
         (WorkKind::Message { .. }, _) if is_held => Err(ServiceError::internal(describe("message"))),
         (WorkKind::Timer, _) if is_held => Err(not_executed(&describe("timer"))),
         (WorkKind::Call, _) if is_held => Err(not_executed(&describe("call"))),
+        _ if fails_alone => Ok(Isolation::Urgent),
         _ => Ok(Isolation::Apart),
     }
 }
@@ -125,6 +133,7 @@ pub(super) struct RunningWork {
     counts: [usize; 5],
     patient_waits_until: Time,
     urgent_waits_until: Time,
+    grouped_waits_until: Time,
 }
 
 impl RunningWork {
@@ -137,7 +146,7 @@ impl RunningWork {
         let may_start = match isolation {
             Isolation::Urgent => alone == 0 && now >= self.urgent_waits_until,
             Isolation::Patient => is_shared,
-            Isolation::Grouped => is_shared && grouped < GROUP_SIZE,
+            Isolation::Grouped => is_shared && grouped < GROUP_SIZE && now >= self.grouped_waits_until,
             Isolation::Apart => has_only_urgent,
             Isolation::Alone => has_only_urgent && urgent == 0,
         };
@@ -150,6 +159,10 @@ impl RunningWork {
 
         if isolation == Isolation::Alone && has_only_urgent {
             self.urgent_waits_until = reserved_until;
+        }
+
+        if isolation == Isolation::Grouped && may_start {
+            self.grouped_waits_until = now + GROUP_INTERVAL;
         }
 
         self.counts[isolation as usize] += usize::from(may_start);
@@ -168,13 +181,14 @@ mod tests {
 
     #[test]
     fn each_crash_isolates_work_further() {
-        let steps = |work| [0, 1, 2].map(|crashes| isolation_of(work, crashes, Duration::ZERO).unwrap());
+        let steps = |work| [0, 1, 2].map(|crashes| isolation_of(work, crashes, Duration::ZERO, false).unwrap());
         let message = StreamMessage::default();
 
         assert_eq!(steps(Work::call(b"key", "add", b"")), [Urgent, Urgent, Apart]);
         assert_eq!(steps(Work::timer(b"key", RequestId::from_u128(1))), [Urgent, Grouped, Apart]);
         assert_eq!(steps(Work::message(&message, false)), [Patient, Grouped, Apart]);
         assert_eq!(steps(Work::message(&message, true)), [Patient, Grouped, Alone]);
+        assert_eq!(isolation_of(Work::call(b"key", "add", b""), 2, Duration::ZERO, true), Ok(Urgent));
     }
 
     #[test]
@@ -205,9 +219,10 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_limited_and_an_abandoned_reservation_lapses() {
+    fn a_group_is_small_and_staggered_and_an_abandoned_reservation_lapses() {
         let mut running = RunningWork::default();
-        assert_eq!((0..20).filter(|_| running.try_start(Grouped, Time::ZERO)).count(), GROUP_SIZE);
+        let starts = (0..400).filter(|ms| running.try_start(Grouped, Time::ZERO + Duration::from_millis(*ms)));
+        assert_eq!(Vec::from_iter(starts), [0, 35, 70, 105, 140, 175, 210, 245]);
 
         assert!(!running.try_start(Apart, Time::ZERO));
         assert!(!running.try_start(Patient, Time::ZERO));

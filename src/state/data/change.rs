@@ -115,8 +115,7 @@ impl PlannedChange {
 
         let usage = partition.usage();
         let message = format!(
-            "not executed: partition {id} has no room for {} more bytes, because it uses {}; {}, or raise the state \
-             quota on all nodes",
+            "not executed: partition {id} has no room for {} more bytes, because it uses {}; {}",
             self.growth_bytes(),
             usage.describe(quota_bytes),
             usage.remedy()

@@ -17,6 +17,9 @@ pub(in crate::state) const PORTABLE_IDS: &str = "portable-ids";
 /// No change has a version beyond these, and all but one in 2^32 hashes do.
 const EPOCH_LIMIT: u64 = 1 << 52;
 const SEQUENCE_LIMIT: u64 = 1 << 44;
+/// How many timers in a row take their IDs from their predecessors.
+const CHAIN_MAX: u128 = 8;
+const CHAIN_BITS: u128 = u32::MAX as u128;
 
 /// Identifies a timer: by the change that set it, or by the ID of its turn. Both are stored as a version, so that older
 /// releases can read them.
@@ -51,8 +54,19 @@ pub(in crate::state) fn message_turn_id(message: &StreamMessage, origin: Uuid) -
 }
 
 /// The ID of the timer that this turn sets. Not for a call, whose ID may return after the deduplication window.
-pub(in crate::state) fn next_timer_id(turn: RequestId) -> RequestId {
-    RequestId::from_u128(xxh3_128(&turn.get().to_le_bytes()))
+///
+/// `None` ends a chain of timers. Otherwise a restored periodic timer would reuse old IDs, and its equal messages would
+/// be dropped, for as long as the old ring had run after its export.
+pub(in crate::state) fn next_timer_id(turn: RequestId) -> Option<RequestId> {
+    // The low bits have the timer's place in its chain. Those of any other turn are random.
+    let place = match turn.get() & CHAIN_BITS {
+        CHAIN_MAX => return None,
+        previous @ 1..CHAIN_MAX => previous + 1,
+        _ => 1,
+    };
+
+    let hash = xxh3_128(&turn.get().to_le_bytes());
+    Some(RequestId::from_u128(hash & !CHAIN_BITS | place))
 }
 
 /// Adds a `Nats-Msg-Id` to each message that the turn of a stream message publishes.
@@ -62,12 +76,39 @@ pub(in crate::state) fn identify_by_position(turn: RequestId, messages: &mut [Ou
     }
 }
 
-/// The same for a timer. A restored periodic timer reuses the IDs of its earlier runs while it publishes new data,
+/// The same for a timer. A restored timer can fire later than it first did, and then publish new data,
 /// which a stream must not drop.
 pub(in crate::state) fn identify_by_content(turn: RequestId, key: &str, messages: &mut [OutgoingMessage]) {
     for (index, message) in messages.iter_mut().enumerate() {
         let content = RequestId::fingerprint([key.as_bytes(), message.subject.as_bytes(), &message.body], false);
 
         message.headers.push((MESSAGE_ID_HEADER.to_owned(), format!("{turn}.{index}.{content:x}")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_chain_of_timers_has_eight_distinct_ids() {
+        let first = next_timer_id(message_turn_id(&StreamMessage::default(), Uuid::nil()));
+        let chain = std::iter::successors(first, |id| next_timer_id(*id)).take(100);
+
+        assert_eq!(BTreeSet::from_iter(chain).len(), 8);
+    }
+
+    #[test]
+    fn a_repeated_timer_gives_only_an_equal_message_the_same_id() {
+        let [first, equal, other] = ["1", "1", "2"].map(|body| {
+            let mut messages = [OutgoingMessage { subject: "a".to_owned(), headers: Vec::new(), body: body.into() }];
+            identify_by_content(RequestId::from_u128(7), "key", &mut messages);
+
+            messages[0].own_id().map(str::to_owned)
+        });
+
+        assert!(first == equal && first != other);
     }
 }

@@ -78,14 +78,14 @@ impl QuotaUsage {
         self.key_bytes + self.reply_bytes + self.message_bytes
     }
 
-    /// How to free the largest part.
+    /// How to make room, given the largest part.
     pub(in crate::state) fn remedy(&self) -> &'static str {
         if self.key_bytes >= self.reply_bytes.max(self.message_bytes) {
-            "delete state"
+            "delete state, or raise the state quota on all nodes"
         } else if self.reply_bytes >= self.message_bytes {
-            "wait until the recorded replies expire, send smaller replies, shorten the dedup window"
+            "raise the state quota on all nodes, or wait until the recorded replies expire"
         } else {
-            "let a stream store the unpublished messages"
+            "let a stream store the unpublished messages, or raise the state quota on all nodes"
         }
     }
 

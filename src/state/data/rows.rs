@@ -12,11 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use super::ids::TimerIdentity;
 use super::imported::{ImportStatus, SourcePosition};
-use crate::consumer::{LaneId, StreamPosition};
+use crate::consumer::{LaneId, StreamOrigin, StreamPosition};
 use crate::service::ServiceError;
 use crate::types::{RequestId, Version};
 
@@ -61,8 +60,10 @@ pub(in crate::state) enum Row {
     /// The progress of one partition of the ring from which the state was imported.
     ImportedPosition(SourcePosition),
     ImportStatus(ImportStatus),
-    /// The ID of the ring whose consumption this one continues. Needs `PORTABLE_IDS`.
-    Origin(Uuid),
+    /// The ring whose consumption this one continues. It is encoded as the state of the empty key, followed by that
+    /// state's deletion. Older releases therefore ignore it, and a restored ring can be rolled back.
+    #[serde(skip)]
+    Origin(StreamOrigin),
 }
 
 /// The last message of a key that has taken effect, or never will.
@@ -146,6 +147,8 @@ pub(in crate::state) enum RowError {
     UnknownFormat,
     #[error("cannot encode or decode a row of state: {0}")]
     Malformed(#[from] postcard::Error),
+    #[error("cannot encode or decode the origin of the state: {0}")]
+    MalformedOrigin(#[from] serde_json::Error),
 }
 
 /// Rounds up, so that no timer fires and no reply expires early.
@@ -169,6 +172,11 @@ pub(in crate::state) fn begin() -> Vec<u8> {
 }
 
 pub(in crate::state) fn append(buffer: &mut Vec<u8>, row: &Row) -> Result<(), RowError> {
+    if let Row::Origin(origin) = row {
+        append(buffer, &Row::State { key: "".into(), state: Some(serde_json::to_string(origin)?.into()) })?;
+        return append(buffer, &Row::State { key: "".into(), state: None });
+    }
+
     postcard::to_io(row, buffer)?;
     Ok(())
 }
@@ -189,8 +197,15 @@ pub(in crate::state) fn decode(bytes: &[u8]) -> Result<Vec<Row>, RowError> {
     let mut rows = Vec::new();
     while !rest.is_empty() {
         let (row, after) = postcard::take_from_bytes(rest)?;
-        rows.push(row);
         rest = after;
+
+        match row {
+            Row::State { key, state } if key.is_empty() => {
+                let origin = state.as_deref().map(serde_json::from_str).transpose()?;
+                rows.extend(origin.map(Row::Origin));
+            }
+            row => rows.push(row),
+        }
     }
 
     Ok(rows)

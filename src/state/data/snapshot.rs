@@ -164,7 +164,7 @@ fn write_imported_positions(
     }
 
     let status = state.applied.import_status.clone().map(Row::ImportStatus);
-    let origin = state.applied.origin.map(Row::Origin);
+    let origin = state.applied.origin.clone().map(Row::Origin);
     if status.is_none() && origin.is_none() {
         return Ok(true);
     }

@@ -5,11 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use uuid::Uuid;
-
 use super::imported::{ImportStatus, ImportedPositions, LanePosition};
 use super::rows::MarkRow;
-use crate::consumer::{LaneId, StreamPosition, lane_of};
+use crate::consumer::{LaneId, StreamOrigin, StreamPosition, lane_of};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::state) struct AppliedMessages {
@@ -17,8 +15,7 @@ pub(in crate::state) struct AppliedMessages {
     pub(in crate::state) marks: BTreeMap<LaneId, MarkRow>,
     pub(in crate::state) imported: ImportedPositions,
     pub(in crate::state) import_status: Option<ImportStatus>,
-    /// Replaces the ring's own ID in the IDs of turns.
-    pub(in crate::state) origin: Option<Uuid>,
+    pub(in crate::state) origin: Option<StreamOrigin>,
 }
 
 impl AppliedMessages {

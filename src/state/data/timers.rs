@@ -154,6 +154,17 @@ impl TimerIndex {
         postponement.runs
     }
 
+    /// Ends the backoff of a timer that has failed.
+    pub(in crate::state) fn retry_now(&mut self, key: &Arc<str>, now: Time) {
+        let Some(postponement) = self.postponed.get_mut(key).filter(|postponement| !postponement.is_running) else {
+            return;
+        };
+
+        self.retries.remove(&(postponement.until, Arc::clone(key)));
+        self.retries.insert((now, Arc::clone(key)));
+        postponement.until = now;
+    }
+
     /// Takes back a run that did not start after all.
     pub(in crate::state) fn undo_turn(&mut self, key: &str) {
         if let Some(postponement) = self.postponed.get_mut(key) {

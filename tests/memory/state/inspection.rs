@@ -165,3 +165,19 @@ async fn the_alert_for_a_failing_timer_names_its_key_throughout_a_move() {
         fixture.ring.advance(SECOND).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_repair_ends_the_backoff_of_a_failing_timer() {
+    let fixture = Fixture::new(1);
+    fixture.start(&["a"]).await;
+    fixture.run("key", json!({"add": 1, "timer_ms": 1000})).await.unwrap();
+
+    let client = fixture.client();
+    let readable = client.get("key").await.unwrap().unwrap().state.unwrap();
+    client.set("key", "false").await.unwrap();
+    fixture.ring.advance(SECOND * 60).await;
+
+    client.set("key", &readable).await.unwrap();
+    fixture.ring.advance(SECOND * 2).await;
+    assert_eq!(fixture.account("key").await.timers_fired, 1);
+}

@@ -6,7 +6,6 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use uuid::Uuid;
 
 use super::fields::{
     Encoding, parse_object, present, read_bytes, read_time, write_bytes, write_json, write_json_text, write_time,
@@ -14,6 +13,7 @@ use super::fields::{
 use super::framing::RingKind;
 use super::reader::Record;
 use crate::cache::{MAX_VALUE_BYTES, check_key};
+use crate::consumer::StreamOrigin;
 use crate::state::{KeyItem, OutgoingMessage, SourcePosition};
 use crate::types::RequestId;
 
@@ -58,13 +58,17 @@ pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &Ke
     out.extend_from_slice(b"}\n");
 }
 
-pub(in crate::cli::backup) fn write_position(out: &mut Vec<u8>, position: &SourcePosition, origin: Option<Uuid>) {
+pub(in crate::cli::backup) fn write_position(
+    out: &mut Vec<u8>,
+    position: &SourcePosition,
+    origin: Option<&StreamOrigin>,
+) {
     out.extend_from_slice(br#"{"stream_position":"#);
     write_json(out, position);
 
     if let Some(origin) = origin {
         out.extend_from_slice(br#","origin":"#);
-        write_json(out, &origin);
+        write_json(out, origin);
     }
 
     out.extend_from_slice(b"}\n");
@@ -82,7 +86,7 @@ struct StateFields<'a> {
     #[serde(borrow)]
     message: Option<MessageFields<'a>>,
     stream_position: Option<SourcePosition>,
-    origin: Option<Uuid>,
+    origin: Option<StreamOrigin>,
 }
 
 #[derive(Deserialize)]
@@ -101,7 +105,7 @@ struct MessageFields<'a> {
 pub(in crate::cli::backup) enum StateRecord {
     Entry { key: Bytes, state: Option<Arc<str>>, timer_at: Option<SystemTime>, timer_id: Option<RequestId> },
     Message { key: Bytes, id: Option<String>, content: OutgoingMessage },
-    Position { position: SourcePosition, origin: Option<Uuid> },
+    Position { position: SourcePosition, origin: Option<StreamOrigin> },
 }
 
 impl StateRecord {

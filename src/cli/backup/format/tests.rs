@@ -70,7 +70,7 @@ fn rewritten_state(file: &str) -> String {
 
     for record in &records {
         match (record, record.to_item(now())) {
-            (StateRecord::Position { position, origin }, _) => write_position(&mut lines, position, *origin),
+            (StateRecord::Position { position, origin }, _) => write_position(&mut lines, position, origin.as_ref()),
             (_, item) => {
                 let (key, item) = item.unwrap();
                 write_item(&mut lines, str::from_utf8(&key).unwrap(), &item, now());

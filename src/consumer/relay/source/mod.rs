@@ -345,7 +345,8 @@ impl<'a> RelaySource<'a> {
             consumer.schedules += u64::from(is_schedule);
 
             let context = &self.relay.stream.consumer;
-            if let Some((sequence, timestamp_nanos)) = original_of(&message, &context.ring, &context.settings.stream) {
+            let ring = window.head().letter_ring(&context.ring);
+            if let Some((sequence, timestamp_nanos)) = original_of(&message, ring, &context.settings.stream) {
                 window.supersede(sequence, timestamp_nanos);
             }
 

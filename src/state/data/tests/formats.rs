@@ -81,7 +81,7 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
             "import-status",
             vec![Row::ImportStatus(ImportStatus { fingerprint: 7, unfinished_prefixes: ["k".to_owned()].into() })],
         ),
-        ("origin", vec![Row::Origin(uuid::Uuid::from_u128(7))]),
+        ("origin", vec![Row::Origin(super::origin())]),
         ("timer-with-id", vec![Row::Timer { key: key(), timer: Some(TimerRow { remaining_ms: 1, identity }) }]),
     ]
 }

@@ -4,3 +4,8 @@
 
 mod formats;
 mod snapshots;
+
+fn origin() -> crate::consumer::StreamOrigin {
+    serde_json::from_str(r#"{"id":"00000000-0000-0000-0000-000000000007","ring":"a","start":2,"skipped":[[4,5]]}"#)
+        .unwrap()
+}

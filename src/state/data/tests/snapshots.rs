@@ -39,7 +39,7 @@ impl Owner {
                 });
                 vec![Row::Position(serde_json::from_value(position).unwrap())]
             }
-            _ if self.rng.hits(0.02) => vec![Row::Origin(uuid::Uuid::from_u128(self.draw_u128()))],
+            _ if self.rng.hits(0.02) => vec![Row::Origin(super::origin())],
             _ => PlannedChange::of(self.draw_turn(), &self.data, version).rows,
         };
 

@@ -1,5 +1,6 @@
 """A stateful worker with slow turns, and an operation that it has no POST route for."""
 
+import os
 import time
 
 from flask import Flask, abort, request
@@ -9,7 +10,7 @@ app = Flask(__name__)
 
 @app.get("/health")
 def health():
-    return {"operations": ["arm", "block", "find", "missing"]}
+    return {"operations": ["arm", "exit", "block", "find", "missing"]}
 
 
 @app.post("/call/arm")
@@ -37,3 +38,8 @@ def missing():
 def timer():
     time.sleep(0.1)
     return {"state": None}
+
+
+@app.post("/call/exit")
+def exit_process():
+    os._exit(1)

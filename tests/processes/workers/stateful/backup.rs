@@ -193,6 +193,68 @@ async fn a_restored_ring_that_consumes_its_own_messages_charges_each_order_once(
 }
 
 #[tokio::test]
+async fn a_restore_of_an_export_from_before_the_first_message_ignores_start_at() {
+    let mut ring = StatefulRing::new().await;
+    let file = file_in(&ring, "state.jsonl");
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} {CONSUME}"), SCRIPTED);
+    ring.settled().await;
+
+    ring.billing.run(&format!("export {file}"), 0).await;
+    ring.billing.publish("orders.a", ONE).await;
+
+    spawn_target(&mut ring, "t1", "").await;
+    ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    spawn_target(&mut ring, "t2", &format!("{CONSUME} --start-at new")).await;
+    ring.cluster.take("t1").drain(LIMIT).await;
+
+    ring.wait_for_state("t2", "a", json!(1)).await;
+}
+
+#[tokio::test]
+async fn a_restored_ring_rebuilds_lost_state_and_redrives_dead_letters_as_the_old_ring_would() {
+    let mut ring = StatefulRing::new().await;
+    let file = file_in(&ring, "state.jsonl");
+    let consume = format!("{CONSUME} --dead-letter dead.x --max-attempts 1");
+
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+    ring.billing.publish("orders.a", r#"{"by":100}"#).await;
+    ring.spawn("w1", &format!("--partitions 1 {PATIENT} {consume} --start-at new"), SCRIPTED);
+    ring.settled().await;
+
+    // The second message takes effect through its redriven copy, and the last one stays a dead letter.
+    ring.respond("w1", "a", r#"{"state":"not a number"}"#).await;
+    ring.billing.publish("orders.a", r#"{"by":10}"#).await;
+    ring.stored_messages("DEAD", 1).await;
+
+    ring.billing.run("state delete a", 0).await;
+    ring.billing.run("stream redrive", 0).await;
+    ring.billing.publish("orders.b", r#""fail""#).await;
+    ring.billing.wait_for_stream_status(json!({ "position": 5 })).await;
+
+    ring.billing.run(&format!("export {file}"), 0).await;
+    ring.cluster.take("w1").kill9();
+
+    spawn_target(&mut ring, "t1", "").await;
+    ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    spawn_target(&mut ring, "t2", &consume).await;
+    ring.cluster.take("t1").drain(LIMIT).await;
+    ring.billing.wait_for_line("stream status --platform target", "5, read through 4").await;
+
+    // The only node takes the state with it.
+    ring.cluster.take("t2").drain(LIMIT).await;
+    spawn_target(&mut ring, "t3", &consume).await;
+    ring.billing.publish("orders.a", ONE).await;
+    ring.wait_for_state("t3", "a", json!(11)).await;
+
+    shows(ring.node("t3"), "/metrics", "consumer_dead_letters_total 1").await;
+    ring.billing.run("stream pause --platform target", 0).await;
+    ring.billing.run("stream redrive --force --platform target", 0).await;
+    assert_eq!([ring.billing.stored_count("DEAD").await, ring.billing.stored_count("ORDERS").await], [0, 6]);
+}
+
+#[tokio::test]
 async fn a_keys_messages_are_exported_before_its_timer_which_keeps_its_id() {
     let mut ring = StatefulRing::start(1, &format!("{PATIENT} --publish seen.x"), SCRIPTED).await;
     let [first, second] = ["first", "second"].map(|name| file_in(&ring, name));

@@ -133,6 +133,15 @@ async fn a_message_that_panics_in_go_becomes_a_dead_letter_without_waiting_for_o
 }
 
 #[tokio::test]
+async fn messages_that_panic_together_become_dead_letters_among_slow_messages() {
+    let poison = r#"{"item":"panic"}"#;
+    let ring = dead_letter_beside_slow_messages(poison, "", &[3.0, 3.5, 4.0, 4.5]).await;
+
+    join_all((0..10).map(async |key| ring.billing.publish(&format!("orders.p{key}"), poison).await)).await;
+    assert_eq!(ring.stored_messages("DEAD", 11).await, [poison; 11]);
+}
+
+#[tokio::test]
 async fn a_message_that_exits_the_worker_gets_its_turn_alone_among_slow_messages() {
     let ring = dead_letter_beside_slow_messages(r#"{"item":"exit"}"#, "", &[3.0, 3.5, 4.0, 4.5]).await;
 

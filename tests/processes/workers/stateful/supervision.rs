@@ -129,10 +129,11 @@ async fn a_call_that_keeps_killing_the_worker_is_held_while_other_calls_continue
     let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
     let crash = async || ring.call("w1", "crash", &json!({ "key": "a" })).await;
 
-    for _ in 0..2 {
-        assert_error(&crash().await, "unavailable", "failed 3 times during this call");
+    for _ in 0..3 {
+        assert_error(&crash().await, "unavailable", "no valid response");
     }
 
+    assert_error(&crash().await, "unavailable", "failed 3 times during this call");
     ring.node("w1").wait_log("restarting the worker", LIMIT).await;
 
     let id = [("Idempotency-Key", "7")];
@@ -141,6 +142,30 @@ async fn a_call_that_keeps_killing_the_worker_is_held_while_other_calls_continue
         (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_call_that_kills_one_of_several_gunicorn_processes_is_held() {
+    require_frameworks();
+
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), &format!("{FLASK_TIMERS} -w 4")).await;
+    let exit = async || ring.call("w1", "exit", &json!({ "key": "a" })).await;
+
+    for _ in 0..3 {
+        assert_error(&exit().await, "unavailable", "no valid response");
+    }
+
+    assert_error(&exit().await, "unavailable", "failed 3 times during this call");
+}
+
+#[tokio::test]
+async fn a_call_that_a_stopping_worker_rejects_runs_again_only_once_that_is_healthy() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 3s"), SCRIPTED).await;
+    ring.add("w1", "a", 1).await;
+    std::fs::write(ring.folder_of("w1").join("down"), "").unwrap();
+
+    let body = json!({ "key": "a", "status": 503, "text": "stopping" });
+    assert_error(&ring.call("w1", "respond", &body).await, "unavailable", "its health check fails");
 }
 
 #[tokio::test]

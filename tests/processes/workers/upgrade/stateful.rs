@@ -42,6 +42,7 @@ tests_from!(
     from_0_5,
     V0_5,
     [
+        the_release_runs_a_ring_that_this_version_has_restored,
         this_version_recovers_from_the_releases_snapshots_and_log,
         the_release_recovers_from_this_versions_snapshots_and_log,
         this_version_imports_the_releases_export,
@@ -278,15 +279,20 @@ fn count_snapshots(data_dir: &str) -> usize {
 }
 
 async fn this_version_imports_the_releases_export(release: Release) {
-    migrate(&release.program(), Path::new(PROGRAM)).await;
+    migrate(&release.program(), Path::new(PROGRAM), Path::new(PROGRAM)).await;
 }
 
 async fn the_release_imports_this_versions_export(release: Release) {
-    migrate(Path::new(PROGRAM), &release.program()).await;
+    migrate(Path::new(PROGRAM), &release.program(), &release.program()).await;
 }
 
-/// Moves a consuming ring of the program `source` to a ring of the program `target` with other partitions.
-async fn migrate(source: &Path, target: &Path) {
+async fn the_release_runs_a_ring_that_this_version_has_restored(release: Release) {
+    migrate(Path::new(PROGRAM), Path::new(PROGRAM), &release.program()).await;
+}
+
+/// Moves a consuming ring of the program `source` to a ring of the program `target` with other partitions, which the
+/// program `consumer` then continues.
+async fn migrate(source: &Path, target: &Path, consumer: &Path) {
     let fixture = StatefulFixture::new().await;
     let file = fixture.path("state.jsonl");
 
@@ -306,7 +312,7 @@ async fn migrate(source: &Path, target: &Path) {
     drain(&node).await;
 
     fixture.accept_pending().await;
-    let node = fixture.start(target, &format!("{flags} {CONSUME}")).await;
+    let node = fixture.start(consumer, &format!("{flags} {CONSUME}")).await;
     fixture.wait_for_pending(&node, &["exported"]).await;
 
     fixture.billing.publish_numbers(KEYS, 3..4).await;

@@ -231,7 +231,7 @@ impl AlertKind {
                 "fix the cause; if the ring needs those messages, publish them again, which also reaches other consumers"
             }
             Self::StateStalled => {
-                "fix the cause; 'nats-ring state list --failing' lists the keys, and 'nats-ring state get KEY' their errors"
+                "fix the cause; 'nats-ring state list --failing' and 'nats-ring state get KEY' show the details"
             }
             Self::TokensInvalid => "correct the file of --http-tokens; until then, the previous tokens stay valid",
         }

@@ -20,7 +20,8 @@ use crate::types::{Epoch, RequestId, Version};
 
 /// Takes a prefix, and returns the `StateCensus` of the partition of the call's key.
 pub(super) const CENSUS_OPERATION: &str = "$census";
-/// Takes an `ExportRequest` for the partition of the call's key. Returns an `ExportResponse`, extended by `ExportedIds`.
+/// Takes an `ExportRequest` for the partition of the call's key. Returns an `ExportResponse`, extended by
+/// `ExportedIds`.
 pub(super) const EXPORT_OPERATION: &str = "$export";
 /// Takes a `PositionImport` for the partition of the call's key, extended by its origin. The empty response is extended
 /// by whether the partition has that origin now.

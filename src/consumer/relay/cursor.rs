@@ -40,10 +40,7 @@ impl FetchCursor {
         let checkpoint = scheduler.checkpoint();
         let (_, counter) = self.published.version;
 
-        // Until an imported position has a version, the relay could not tell that the partition has lost it.
-        let is_imported = checkpoint.through > 0 && !self.published.has_advanced();
-
-        (is_imported || checkpoint != self.published.checkpoint).then_some(StreamPosition {
+        (checkpoint != self.published.checkpoint).then_some(StreamPosition {
             selection: self.published.selection,
             version: (self.epoch, counter + 1),
             generation: self.published.generation,

@@ -40,12 +40,37 @@ impl StreamOrigin {
         Ok(Self { id, ring, start: record.origin_start.unwrap_or(record.start), skipped: record.skipped })
     }
 
-    /// Only the first call has an effect, because a recreation of the stream voids the sequences.
-    pub(super) fn apply_to(self, record: &mut RelayRecord) {
-        if record.origin_ring.is_none() {
-            record.origin_ring = Some(self.ring);
-            record.origin_start = Some(self.start);
-            record.skipped.merge(self.skipped);
+    /// Does nothing if the record has an origin already.
+    pub(super) fn apply_to(mut self, record: &mut RelayRecord) {
+        if record.origin_ring.is_some() {
+            return;
         }
+
+        // An older release drops the origin from the record, and the stream may have reused sequences since the import.
+        for cut in record.cuts.iter().filter(|cut| cut.generation > 0) {
+            self.start = self.start.min(cut.after);
+            self.skipped.forget_after(cut.after);
+        }
+
+        record.origin_ring = Some(self.ring);
+        record.origin_start = Some(self.start);
+        record.skipped.merge(self.skipped);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::position::StreamCut;
+    use super::*;
+
+    #[test]
+    fn an_origin_skips_no_sequence_that_the_stream_has_reused() {
+        let json = serde_json::json!({ "id": Uuid::nil(), "ring": "old", "start": 2, "skipped": [[4, 5]] });
+        let cuts = [(0, 0), (1, 4)].map(|(generation, after)| StreamCut { generation, after, before_nanos: 7 });
+        let mut record = RelayRecord { cuts: cuts.into(), ..RelayRecord::default() };
+
+        serde_json::from_value::<StreamOrigin>(json).unwrap().apply_to(&mut record);
+        assert_eq!([4, 5].map(|sequence| record.skipped.contains(sequence)), [true, false]);
+        assert_eq!(record.origin_start, Some(2));
     }
 }

@@ -23,6 +23,8 @@ const MISSED_RANGES_MAX: usize = 64;
 const FETCH_COST: u64 = 32;
 /// Every reported position is older, and therefore counts as a rollback.
 const UNKNOWN_VERSION: PositionVersion = (u64::MAX, 0);
+/// Above that of an empty partition, so that the loss of imported state is noticed, and below any owner's.
+const IMPORTED_VERSION: PositionVersion = (0, 1);
 
 /// Of the sequences `first` to `last`, `count` will never be handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -496,7 +498,10 @@ impl RelayWindow {
 
     /// State that has gone back needs messages that the relay has dropped.
     fn rewind_if_rolled_back(&mut self, index: usize, position: &StreamPosition) {
-        let relied_on = std::mem::replace(&mut self.record.versions[index], position.version);
+        let is_imported = position.checkpoint.through > 0 && !position.has_advanced();
+        let version = if is_imported { IMPORTED_VERSION } else { position.version };
+        let relied_on = std::mem::replace(&mut self.record.versions[index], version);
+
         let floor = match position.checkpoint.through {
             0 => self.record.origin_start.unwrap_or(self.record.start),
             _ => position.checkpoint.floor(),
@@ -509,7 +514,7 @@ impl RelayWindow {
             self.record.expected_gaps.count = 0;
         }
 
-        if position.version < relied_on || predates_record {
+        if version < relied_on || predates_record {
             self.record.expected_gaps.passed = 0;
             self.record.rebuild_through = self.record.rebuild_through.max(self.record.through);
             self.rewind(floor.max(self.record.start));

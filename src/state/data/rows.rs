@@ -62,6 +62,8 @@ pub(in crate::state) enum Row {
     ImportStatus(ImportStatus),
     /// The ring whose consumption this one continues. It is encoded as the state of the empty key, followed by that
     /// state's deletion. Older releases therefore ignore it, and a restored ring can be rolled back.
+    ///
+    /// It must stay last, because serde would number a later variant differently when it writes and when it reads.
     #[serde(skip)]
     Origin(StreamOrigin),
 }

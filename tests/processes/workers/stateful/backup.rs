@@ -228,6 +228,7 @@ async fn a_restored_ring_rebuilds_lost_state_and_redrives_dead_letters_as_the_ol
     ring.billing.publish("orders.a", r#"{"by":10}"#).await;
     ring.stored_messages("DEAD", 1).await;
 
+    shows(ring.node("w1"), "/alerts", "dead.x").await;
     ring.billing.run("state delete a", 0).await;
     ring.billing.run("stream redrive", 0).await;
     ring.billing.publish("orders.b", r#""fail""#).await;
@@ -249,6 +250,7 @@ async fn a_restored_ring_rebuilds_lost_state_and_redrives_dead_letters_as_the_ol
     ring.wait_for_state("t3", "a", json!(11)).await;
 
     shows(ring.node("t3"), "/metrics", "consumer_dead_letters_total 1").await;
+    shows(ring.node("t3"), "/alerts", "dead.x").await;
     ring.billing.run("stream pause --platform target", 0).await;
     ring.billing.run("stream redrive --force --platform target", 0).await;
     assert_eq!([ring.billing.stored_count("DEAD").await, ring.billing.stored_count("ORDERS").await], [0, 6]);

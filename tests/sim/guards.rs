@@ -50,7 +50,7 @@ const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.r
 /// Source of the replica model's guard tests.
 const COPIES: &str = include_str!("../../src/replica/tests/guards.rs");
 /// Source of the stateful service's guard tests.
-const STATE: &str = include_str!("state/mod.rs");
+const STATE: &str = concat!(include_str!("state/mod.rs"), include_str!("state/restore.rs"));
 /// Source of the stream consumers' guard tests.
 const STREAMS: &str = include_str!("streams/mod.rs");
 /// Source of the server's unit tests.

@@ -1,5 +1,7 @@
 //! An operator reads, lists, repairs and deletes state with `StateClient`.
 
+use std::time::Duration;
+
 use nats_ring::state::EventKind;
 use serde_json::json;
 
@@ -117,7 +119,7 @@ async fn a_report_has_the_last_turns_and_the_calls_behind_the_running_one() {
     let (report, ..) = futures::join!(inspect, slow(), slow(), slow());
 
     let turns = Vec::from_iter(report.turns.iter().map(|turn| (turn.outcome.as_str(), turn.duration)));
-    assert_eq!(turns, [("running", SECOND), ("sold_out", SECOND * 0), ("ok", MILLISECOND * 40)]);
+    assert_eq!(turns, [("running", SECOND), ("sold_out", Duration::ZERO), ("ok", MILLISECOND * 40)]);
     assert_eq!((report.waiting[0].name.as_deref(), report.waiting[0].count), (Some("run"), 2));
 }
 

@@ -112,6 +112,7 @@ pub(crate) struct StreamProgress {
     pub(super) lanes: Vec<LanePosition>,
     /// The client takes it from `ExportedIds`.
     #[serde(skip)]
+    #[cfg_attr(not(feature = "cli"), expect(dead_code))]
     pub(crate) origin: Uuid,
 }
 

@@ -27,7 +27,7 @@ BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-streams sim-memory sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-upgrades previous-all
 .PHONY: build-program server-beside install-beside
@@ -156,7 +156,7 @@ bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='thr
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
-bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale release' ROUNDS=5 BASELINE=<another target/release>
+bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends memory release' ROUNDS=5 BASELINE=<another target/release>
 	$(BUILD_BASELINES)
 	python3 -B benches/table/state_rates.py $(ONLY)
 
@@ -194,6 +194,9 @@ endif
 
 sim-state: ### simulate stateful rings; SEEDS=0..1000
 	SIM_STATE_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+
+sim-sends: ### simulate sends between keys, with exports and imports; SEEDS=0..1000
+	SIM_SEND_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
 
 sim-streams: ### simulate stream consumers; SEEDS=0..1000
 	SIM_STREAM_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
@@ -277,7 +280,7 @@ build-checks:
 
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
 # 120 that vary how a command reaches its owner, 40 with unequal memory and 60 with bursts. Then 60 stateful rings,
-# 140 stream consumers and 120 full caches. Seeds below 501 never read from replicas.
+# 120 with sends, 140 stream consumers and 120 full caches. Seeds below 501 never read from replicas.
 sim-short: ### run the simulation's seeds of `make checks`
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
@@ -287,6 +290,7 @@ sim-short: ### run the simulation's seeds of `make checks`
 	SIM_SEEDS=7000000000..7000000040 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=8000000000..8000000060 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+	SIM_SEND_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
 	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	SIM_MEMORY_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 

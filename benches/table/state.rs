@@ -3,6 +3,7 @@
 //! - `node NATS RING NODE` is a node with a Rust counter. Its operation `arm` also sets a timer.
 //! - `fill NATS RING KEYS` gives each key a state and a timer.
 //! - `add NATS RING KEYS SECONDS` has 64 callers add to those keys, and prints the calls per second.
+//! - `pass NATS RING HOPS` starts a chain of sends at each of 1,000 keys, and prints the sends per second.
 //! - `recover NATS RING PID` kills a node, and prints the seconds until 1,000 keys have been added to again.
 
 use std::time::{Duration, Instant};
@@ -22,6 +23,8 @@ use crate::Done;
 const CALLERS: u64 = 64;
 /// A prime, so that consecutive calls are for distant keys and all keys are reached.
 const KEY_STRIDE: u64 = 7919;
+const PASSING_KEYS: u64 = 1000;
+const PASSING_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn run(arguments: &[&str]) -> Done {
     let single_thread = || Builder::new_current_thread().enable_all().build();
@@ -32,6 +35,7 @@ pub(crate) fn run(arguments: &[&str]) -> Done {
         ["add", nats, ring, keys, seconds] => {
             single_thread()?.block_on(add(nats, ring, keys.parse()?, Duration::from_secs(seconds.parse()?)))
         }
+        ["pass", nats, ring, hops] => single_thread()?.block_on(pass(nats, ring, hops.parse()?)),
         ["recover", nats, ring, pid] => single_thread()?.block_on(recover(nats, ring, pid.parse()?)),
         _ => Err("run by make bench-state".into()),
     }
@@ -44,6 +48,10 @@ impl StateHandler for Counter {
     type State = i64;
 
     async fn call(&self, turn: &mut Turn<i64>, request: Request) -> Result<Bytes, ServiceError> {
+        if request.operation == "pass" {
+            return pass_on(turn, request.json()?);
+        }
+
         let count = turn.state().unwrap_or(&0) + request.json::<i64>()?;
         turn.set(count);
 
@@ -53,6 +61,18 @@ impl StateHandler for Counter {
 
         json(&count)
     }
+}
+
+/// Each hop maps the keys to each other one to one, so all of them get the same number of turns.
+fn pass_on(turn: &mut Turn<i64>, (number, hops): (u64, u64)) -> Result<Bytes, ServiceError> {
+    *turn.state_or_default() += 1;
+
+    if hops > 0 {
+        let next = (number + hops) % PASSING_KEYS;
+        turn.send(key(next), "pass", json(&(next, hops - 1))?);
+    }
+
+    Ok(Bytes::new())
 }
 
 async fn node(nats: &str, ring: &str, name: &str) -> Done {
@@ -93,6 +113,29 @@ async fn add(nats: &str, ring: &str, keys: u64, during: Duration) -> Done {
     let calls: u64 = try_join_all((0..CALLERS).map(one_after_another)).await?.into_iter().sum();
     println!("{}", calls as f64 / during.as_secs_f64());
 
+    Ok(())
+}
+
+async fn pass(nats: &str, ring: &str, hops: u64) -> Done {
+    let client = connect(nats, ring).await?;
+    let count_of = async |number| client.call(key(number), "add", "0").await?.json::<u64>();
+    let expected = count_of(0).await? + 1 + hops;
+    let started_at = Instant::now();
+
+    let start = async |number| client.call(key(number), "pass", json(&(number, hops))?).await;
+    try_join_all((0..PASSING_KEYS).map(start)).await?;
+
+    for number in 0..PASSING_KEYS {
+        while count_of(number).await? != expected {
+            if started_at.elapsed() > PASSING_TIMEOUT {
+                return Err(format!("key {number} has not had exactly {expected} turns").into());
+            }
+
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    println!("{}", (PASSING_KEYS * hops) as f64 / started_at.elapsed().as_secs_f64());
     Ok(())
 }
 

@@ -2,12 +2,16 @@
 
 import json
 import os
+import socket
 import sys
 import time
 from collections.abc import Callable
+from statistics import median
+from typing import Any
+from urllib.request import urlopen
 
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
-from workers import ROUNDS, spread, wait_for_ring
+from workers import ROUNDS, create_stream, spread, wait_for_ring
 
 SECONDS = 2
 BASELINE = os.environ.get("BASELINE")
@@ -141,6 +145,87 @@ def scale() -> None:
         compare("seconds from kill -9 until all keys are served", large.failover, small.failover, digits=2)
 
 
+class Bank:
+    """Three sidecars with the worker bank.js."""
+
+    def __init__(self, ground: Ground, ring: str, *flags: str, program: str = PROGRAM) -> None:
+        ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program)
+        self.port = ports["w0"][0]
+        self.worker_ports = [worker_port for _, worker_port in ports.values()]
+
+    def reports(self) -> list[Any]:
+        return [json.load(urlopen(f"http://127.0.0.1:{port}/totals", timeout=10)) for port in self.worker_ports]
+
+    def total(self, name: str) -> int:
+        return sum(report[name] for report in self.reports())
+
+    def transfer_rate(self, operation: str) -> float:
+        """Counts until every debit has had its credit."""
+        credits_before = self.total("credits")
+        started_at = time.monotonic()
+        post_rate(self.port, f"/v1/call/{operation}", 64, 1000, CALL)
+
+        while (credits := self.total("credits")) < self.total("debits"):
+            assert time.monotonic() < started_at + 60, "some credits are missing"
+            time.sleep(0.01)
+
+        return (credits - credits_before) / (time.monotonic() - started_at)
+
+    def call_micros(self, operation: str) -> float:
+        """The median of calls with pauses between them. An HTTP library would add its own time."""
+        durations = []
+
+        with socket.create_connection(("127.0.0.1", self.port), timeout=10) as connection:
+            for key in range(1, 1000, 5):
+                body = json.dumps({"key": f"key-{key}", "timed": True})
+                head = f"POST /v1/call/{operation} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
+
+                sent_at = time.monotonic()
+                connection.sendall((head + body).encode())
+                response = connection.recv(4096)
+                durations.append(time.monotonic() - sent_at)
+
+                assert response.startswith(b"HTTP/1.1 200"), response
+                time.sleep(0.005)
+
+        return median(durations) * 1e6
+
+    def send_micros(self) -> float:
+        """From the end of the sender's handler, so this includes its commit."""
+        self.call_micros("send")
+        return float(median(delay for report in self.reports() for delay in report["delays"]))
+
+
+def sends() -> None:
+    """The transfers through a stream use the program in BASELINE, if that is set."""
+    with Ground() as ground:
+        create_stream(ground)
+        flags = ["--consume", "BENCH", "--message-key", "json:to", "--publish", "bench.credit"]
+        with_stream = Bank(ground, "stream", *flags, program=f"{BASELINE}/nats-ring" if BASELINE else PROGRAM)
+        with_sends = Bank(ground, "sends")
+
+        compare(
+            "completed transfers/s with sends, and through a stream",
+            lambda: with_sends.transfer_rate("send"),
+            lambda: with_stream.transfer_rate("publish"),
+        )
+        compare(
+            "µs from a turn to its send's turn, and of one call",
+            with_sends.send_micros,
+            lambda: with_sends.call_micros("add"),
+        )
+
+
+def memory() -> None:
+    with Ground() as ground:
+        ring = RustRing(ground, "memory", 1000)
+
+        for sent in range(100_000, 1_000_001, 100_000):
+            rate = float(ring.run("pass", 100))
+            resident_mib = sum(map(resident_bytes, ring.pids)) / 3 / 2**20
+            print(f"resident MiB per node after {sent:,} sends: {resident_mib:.1f}, at {rate:,.0f} sends/s", flush=True)
+
+
 def release() -> None:
     """Compares this build with another, whose programs are in the folder BASELINE."""
     with Ground() as ground:
@@ -161,7 +246,7 @@ def release() -> None:
             compare(f"calls/s to a Rust handler, {keys} keys", our_ring.rate, their_ring.rate)
 
 
-PARTS = {"sidecars": sidecars, "library": library, "scale": scale}
+PARTS = {"sidecars": sidecars, "library": library, "scale": scale, "sends": sends, "memory": memory}
 if BASELINE:
     PARTS["release"] = release
 

@@ -1,70 +1,52 @@
-"""Seat reservations that expire, with FastAPI. The key is a show.
+"""Seat reservations that expire, with FastAPI. The key is one row of a show, such as "gala:A".
 
 `hold` with {"key","seat","customer"} holds a seat for HOLD_SECONDS, `buy` sells it to that customer, and `seats` lists
-the seats that are taken. Sales and expired holds are published to a stream.
+the seats that are taken. Each hold has a timer with the name of its seat. Sales and expired holds are published to a
+stream.
 
 nats-ring dev --state -- --publish 'seats.>' -- sh -c 'exec uvicorn --port $PORT seats:app'
 nats stream add SEATS --subjects 'seats.>' --defaults
 """
 
 import os
-import time
 
 from fastapi import FastAPI, HTTPException
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 HOLD_SECONDS = float(os.environ.get("HOLD_SECONDS", "600"))
+# A key has at most this many named timers.
+HOLDS_MAX = 64
 
 app = FastAPI()
 
 
 class Seat(BaseModel):
     customer: str
-    held_until: float | None  # None once it is sold
+    is_sold: bool
 
 
-class Show(BaseModel):
+class Row(BaseModel):
     key: str
     # The sidecar treats FastAPI's validation error for this field as the worker's failure, not the caller's.
     state: dict[str, Seat] | None
+    timers: dict[str, float] = {}
 
 
 class Order(BaseModel):
-    seat: str
+    seat: str = Field(min_length=1, max_length=32)
     customer: str
 
 
-class Call(Show):
+class Call(Row):
     body: Order
 
 
-def event(kind: str, show: Show, seat: str, customer: str) -> dict[str, object]:
-    return {"subject": f"seats.{kind}", "body": {"show": show.key, "seat": seat, "customer": customer}}
+class Timer(Row):
+    name: str
 
 
-def expire(show: Show) -> tuple[dict[str, Seat], list[dict[str, object]]]:
-    """Returns the seats that are still taken, and an event for each hold that has expired."""
-    now = time.time()
-    seats = {}
-    events = []
-
-    for name, seat in (show.state or {}).items():
-        if seat.held_until is not None and seat.held_until <= now:
-            events.append(event("expired", show, name, seat.customer))
-        else:
-            seats[name] = seat
-
-    return seats, events
-
-
-def commit(seats: dict[str, Seat], events: list[dict[str, object]], reply: object = None) -> dict[str, object]:
-    """A key has one timer, so it is set for the hold that expires first."""
-    deadlines = [seat.held_until for seat in seats.values() if seat.held_until is not None]
-    timer = min(deadlines) - time.time() if deadlines else None
-    updates = {"state": seats or None, "timer": timer}
-    clear = [name for name, value in updates.items() if value is None]
-
-    return {**updates, "clear": clear, "publish": events, "reply": reply}
+def event(kind: str, row: Row, seat: str, customer: str) -> dict[str, object]:
+    return {"subject": f"seats.{kind}", "body": {"row": row.key, "seat": seat, "customer": customer}}
 
 
 @app.get("/health")
@@ -74,33 +56,43 @@ def health() -> dict[str, object]:
 
 @app.post("/call/hold")
 def hold(call: Call) -> dict[str, object]:
-    seats, events = expire(call)
+    seats = call.state or {}
     if call.body.seat in seats:
         raise HTTPException(409, "the seat is taken")
 
-    seats[call.body.seat] = Seat(customer=call.body.customer, held_until=time.time() + HOLD_SECONDS)
-    return commit(seats, events, {"held_for": HOLD_SECONDS})
+    if len(call.timers) == HOLDS_MAX:
+        raise HTTPException(409, "too many seats of this row are held")
+
+    seats[call.body.seat] = Seat(customer=call.body.customer, is_sold=False)
+    return {"state": seats, "timers": {call.body.seat: HOLD_SECONDS}, "reply": {"held_for": HOLD_SECONDS}}
 
 
 @app.post("/call/buy")
 def buy(call: Call) -> dict[str, object]:
-    seats, events = expire(call)
-    seat = seats.get(call.body.seat)
-    if seat is None or seat.customer != call.body.customer or seat.held_until is None:
+    seats = call.state or {}
+    name = call.body.seat
+    if seats.get(name) != Seat(customer=call.body.customer, is_sold=False):
         raise HTTPException(409, "the customer does not hold this seat")
 
-    seat.held_until = None
-    events.append(event("sold", call, call.body.seat, seat.customer))
-    return commit(seats, events, {"sold": call.body.seat})
+    seats[name].is_sold = True
+    sale = event("sold", call, name, call.body.customer)
+
+    return {"state": seats, "clear": [f"timer:{name}"], "publish": [sale], "reply": {"sold": name}}
 
 
 @app.post("/call/seats")
-def list_seats(show: Show) -> dict[str, object]:
-    seats, _ = expire(show)
-    return {"reply": {name: "sold" if seat.held_until is None else "held" for name, seat in seats.items()}}
+def list_seats(row: Row) -> dict[str, object]:
+    return {"reply": {name: "sold" if seat.is_sold else "held" for name, seat in (row.state or {}).items()}}
 
 
 @app.post("/timer")
-def timer(show: Show) -> dict[str, object]:
-    seats, events = expire(show)
-    return commit(seats, events)
+def expire(timer: Timer) -> dict[str, object]:
+    seats = timer.state or {}
+    seat = seats.pop(timer.name, None)
+
+    # An operator's `state set` keeps the timers.
+    if seat is None or seat.is_sold:
+        return {}
+
+    expiry = event("expired", timer, timer.name, seat.customer)
+    return {"state": seats, "publish": [expiry]} if seats else {"clear": ["state"], "publish": [expiry]}

@@ -6,14 +6,14 @@ python3 -m unittest test_wallet
 import unittest
 
 from fastapi import HTTPException
-from wallet import Transfer, TransferTurn, Wallet, credit, transfer
+from wallet import DepositTurn, Transfer, TransferTurn, Wallet, credit, transfer
 
 
 class TransferTest(unittest.TestCase):
     def test_the_credit_equals_the_debit(self) -> None:
         debited = transfer(TransferTurn(state=Wallet(balance=100), body=Transfer(to="bob", amount=30)))
-        [message] = debited.publish or []
-        credited = credit(TransferTurn(body=message.body))
+        [payment] = debited.send or []
+        credited = credit(DepositTurn(body=payment.body))
 
         self.assertEqual((debited.state, credited.state), (Wallet(balance=70), Wallet(balance=30)))
 

@@ -1,11 +1,9 @@
 """Wallets with transfers between them, with FastAPI. The key is a wallet, and amounts are in cents.
 
 `deposit` takes {"key","amount"}, `transfer` takes {"key","to","amount"}, and `balance` and `close` take {"key"}. A
-transfer debits one wallet and publishes a credit in the same commit. The ring consumes that stream, and passes each
-credit to the other wallet exactly once, if the stream's duplicate window is longer than any outage after a crash.
+transfer debits one wallet and sends a credit in the same commit. The credit takes effect exactly once.
 
-nats-ring dev --state -- --consume TRANSFERS --message-key json:to --publish 'transfers.>' --pass-status \
-  -- sh -c 'exec python3 -m uvicorn --port $PORT wallet:app'
+nats-ring dev --state -- --pass-status -- sh -c 'exec python3 -m uvicorn --port $PORT wallet:app'
 """
 
 from fastapi import FastAPI, HTTPException
@@ -24,7 +22,7 @@ class Deposit(BaseModel):
 
 
 class Transfer(Deposit):
-    # A credit cannot be taken back, so its key is checked before the debit.
+    # The ring would reject an invalid key too, but as the worker's failure.
     to: str = Field(min_length=1, max_length=200)
 
 
@@ -44,21 +42,27 @@ class TransferTurn(Turn):
     body: Transfer
 
 
-class Message(BaseModel):
-    subject: str
-    body: Transfer
+class Send(BaseModel):
+    key: str
+    operation: str
+    body: Deposit
 
 
 class Result(BaseModel):
     state: Wallet | None = None
     reply: Wallet | None = None
-    publish: list[Message] | None = None
+    send: list[Send] | None = None
     clear: list[str] | None = None
 
 
 @app.get("/health")
 def health() -> dict[str, object]:
-    return {"operations": ["deposit", "transfer", "close"], "reads": ["balance"], "nulls": "ignore"}
+    return {
+        "operations": ["deposit", "transfer", "close"],
+        "reads": ["balance"],
+        "internal": ["credit"],
+        "nulls": "ignore",
+    }
 
 
 @app.post("/call/deposit")
@@ -76,11 +80,13 @@ def transfer(turn: TransferTurn) -> Result:
         raise HTTPException(402, "insufficient funds")
 
     wallet.balance -= turn.body.amount
-    return Result(state=wallet, reply=wallet, publish=[Message(subject="transfers.credit", body=turn.body)])
+    payment = Send(key=turn.body.to, operation="credit", body=Deposit(amount=turn.body.amount))
+
+    return Result(state=wallet, reply=wallet, send=[payment])
 
 
-@app.post("/message")
-def credit(turn: TransferTurn) -> Result:
+@app.post("/call/credit")
+def credit(turn: DepositTurn) -> Result:
     wallet = turn.wallet()
     wallet.balance += turn.body.amount
 

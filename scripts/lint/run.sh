@@ -40,7 +40,7 @@ tsc=(tsc --allowJs --checkJs --noEmit --strict --skipLibCheck --target es2022)
 cp examples/clients/client.mjs "$clients/javascript"
 cp examples/workers/stateful_express.cjs "$clients/express"
 "${tsc[@]}" --module nodenext --typeRoots "$tools/node_modules/@types" --types node \
-    examples/workers/*.js "$clients/javascript/client.mjs" "$clients/express/stateful_express.cjs"
+    examples/workers/*.js benches/table/*.js "$clients/javascript/client.mjs" "$clients/express/stateful_express.cjs"
 "${tsc[@]}" --module es2022 --moduleResolution bundler src/http/ui/assets/*.js
 files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go

@@ -72,7 +72,7 @@ pub enum AlertKind {
     ConsumerStalled,
     /// The state that stateful workers keep in a partition is near its quota.
     StateQuota,
-    /// Timers of stateful workers keep failing, or their outgoing messages cannot be published.
+    /// Timers or sends of stateful workers keep failing or waiting, or their messages cannot be published.
     StateStalled,
     /// A consumed stream has removed messages before they were handled.
     ConsumerMissed,

@@ -5,17 +5,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::consumption::open_stream;
+use super::courier::Courier;
+use super::data::due::DueKind;
 use super::durability::CommitRule;
 use super::executor::TurnExecutor;
 use super::handler::{RawHandler, StateHandler, TypedHandler};
 use super::publisher::{MessageSink, Publisher};
 use super::recent_turns::RecentTurns;
+use super::scheduler::Scheduler;
 use super::service::StateService;
 use super::stats::Counters;
 use super::store::StateStore;
 use super::streams::JetStreamSink;
 use super::subjects::PublishRules;
-use super::timer_task::TimerTask;
 use crate::connect::StreamClient;
 use crate::consumer::{ConsumerError, NodeAccess, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
@@ -26,7 +28,7 @@ const QUOTA_MIN_BYTES: u64 = 4096;
 const DEFAULT_DEDUP_WINDOW: Duration = Duration::from_secs(600);
 pub(crate) const DEDUP_WINDOWS: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3600);
-const DEFAULT_TIMER_CONCURRENCY: usize = 64;
+const DEFAULT_BACKGROUND_CONCURRENCY: usize = 64;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit for one change, if the NATS server's `max_payload` allows it.
@@ -43,7 +45,7 @@ pub(crate) struct StateSettings {
     pub(crate) publish: Vec<String>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) sync: bool,
-    pub(crate) timer_concurrency: usize,
+    pub(crate) background_concurrency: usize,
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
     /// Stands for the sidecar's settings on which all nodes should agree.
@@ -59,7 +61,7 @@ impl Default for StateSettings {
             publish: Vec::new(),
             data_dir: None,
             sync: false,
-            timer_concurrency: DEFAULT_TIMER_CONCURRENCY,
+            background_concurrency: DEFAULT_BACKGROUND_CONCURRENCY,
             forward_headers: Vec::new(),
             settings_label: None,
         }
@@ -88,10 +90,9 @@ pub struct Stateful<H> {
 }
 
 impl<H: StateHandler> Stateful<H> {
-    /// Passes the calls and timers of each key to `handler`.
+    /// Passes the calls, timers and sends of each key to `handler`.
     pub fn new(handler: H) -> Self {
-        let handler = TypedHandler { handler, operations: Vec::new(), reads: Vec::new() };
-        Self { handler, settings: StateSettings::default() }
+        Self { handler: TypedHandler::new(handler), settings: StateSettings::default() }
     }
 
     /// Adds operations that plain NATS clients can call. If there are any, other operations are rejected. By default,
@@ -112,6 +113,12 @@ impl<H: StateHandler> Stateful<H> {
         self.operations(reads)
     }
 
+    /// Adds operations that only [sends](super::Turn::send) reach, even if they are also among the other operations.
+    pub fn internal(mut self, operations: impl IntoIterator<Item = &'static str>) -> Self {
+        self.handler.internal.extend(operations);
+        self
+    }
+
     /// The memory for state and replication; 1 GiB by default. It sets the default [quota](Self::quota).
     pub fn memory(mut self, bytes: u64) -> Self {
         self.settings.memory_bytes = bytes;
@@ -119,7 +126,8 @@ impl<H: StateHandler> Stateful<H> {
     }
 
     /// The limit for each partition's keys, states, timers, unpublished messages and replies to callers' request IDs.
-    /// A turn that would exceed it fails with `overloaded`; nothing is evicted.
+    /// A turn that would exceed it fails with `overloaded`; nothing is evicted. Waiting sends may take about half as
+    /// much in addition.
     ///
     /// The default is half of the memory divided by the number of partitions, so that one node can hold all of them.
     /// If nodes have different quotas, the smallest applies.
@@ -387,16 +395,19 @@ impl StateSettings {
         service.executor.ring.get_or_init(|| ring.downgrade());
 
         let service = Arc::clone(service);
-        let concurrency = self.timer_concurrency;
+        let concurrency = self.background_concurrency;
         let timeout = ring.call_timeout();
 
         ring.spawn_background("state", async move {
             let executor = &service.executor;
-            let timers = TimerTask { executor, concurrency, timeout };
+            let [timers, sends] = DueKind::ALL.map(|kind| Scheduler { executor, kind, concurrency, timeout });
+            let courier = Courier::new(executor);
             let publisher = Publisher::new(executor, &sink);
 
             tokio::join!(
                 async { while run_catching_panic("timers", timers.run()).await {} },
+                async { while run_catching_panic("sends", sends.run()).await {} },
+                async { while run_catching_panic("courier", courier.run()).await {} },
                 async { while run_catching_panic("publisher", publisher.run()).await {} },
                 async { while run_catching_panic("stream check", sink.monitor(&executor.store)).await {} },
                 async { while run_catching_panic("reply expiry", expire_replies(&executor.store)).await {} },

@@ -9,8 +9,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 
 use super::inspection::{
-    self, DELETE_OPERATION, FAILING_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION, ListRequest,
-    SET_OPERATION, SKIP_OPERATION,
+    self, DELETE_OPERATION, DISCARD_OPERATION, FAILING_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION,
+    ListRequest, SET_OPERATION, SKIP_OPERATION,
 };
 use super::report::KeyReport;
 use crate::rpc::{CallError, CallOptions, Caller, Rejection, Resend, WRITE_TIMEOUT};
@@ -96,7 +96,7 @@ impl StateClient {
         Ok(KeyReport { held, ..report.unwrap_or_default() })
     }
 
-    /// Replaces or creates the key's state, and keeps its timer and messages. Runs in order with the key's turns.
+    /// Replaces or creates the key's state, and keeps its timers and messages. Runs in order with the key's turns.
     ///
     /// # Errors
     /// [`CallError`] as for any call, or if `json` is invalid, null or too large.
@@ -104,8 +104,8 @@ impl StateClient {
         self.call(key, SET_OPERATION, Bytes::copy_from_slice(json.as_bytes()), Resend::Once(self.request_id)).await
     }
 
-    /// Deletes the key's state and timer, and returns whether it had either. Its committed messages are still
-    /// published. Runs in order with the key's turns.
+    /// Deletes the key's state and timers, and returns whether it had any. Its committed messages are still published,
+    /// and its waiting sends stay. Runs in order with the key's turns.
     ///
     /// # Errors
     /// [`CallError`] as for any call.
@@ -125,10 +125,21 @@ impl StateClient {
     /// The key's state stays. Use it if no stream will ever accept that message, which holds back the later ones. If an
     /// attempt has timed out, or is in flight, a stream may have the message all the same.
     ///
+    /// Without such a message, this discards the next send to the key, provided that its turn has failed.
+    ///
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn skip_message(&self, key: &str) -> Result<bool, CallError> {
         self.call(key, SKIP_OPERATION, Bytes::new(), Resend::Once(self.request_id)).await
+    }
+
+    /// Discards all sends that wait at the key, and returns their number: those that it has received, and its own that
+    /// are undelivered. One that is being delivered may still take effect. The key's state stays.
+    ///
+    /// # Errors
+    /// [`CallError`] as for any call.
+    pub async fn discard_sends(&self, key: &str) -> Result<u64, CallError> {
+        self.call(key, DISCARD_OPERATION, Bytes::new(), Resend::Once(self.request_id)).await
     }
 
     /// Lists up to `limit` keys that start with `prefix` and have a state or a timer, in ascending order. To continue,
@@ -140,7 +151,7 @@ impl StateClient {
         self.list_by(LIST_OPERATION, prefix, after, limit).await
     }
 
-    /// Like [`StateClient::list`], for the keys whose timer, next consumed message or next published message has failed
+    /// Like [`StateClient::list`], for the keys whose next timer, send, consumed or published message has failed
     /// on their current owner.
     ///
     /// # Errors

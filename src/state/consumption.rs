@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::background_turns::MESSAGE_OPERATION;
 use super::data::rows::{MarkRow, Row};
 use super::durability::{CommitRule, check_replicas, commit_wait};
-use super::executor::MESSAGE_OPERATION;
+use super::held::MessageTicket;
 use super::service::StateService;
-use super::store::{MessageTicket, StateStore};
+use super::store::StateStore;
 use crate::consumer::{
     AlreadyFailed, ConsumerError, Handler, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream, PositionStore, StreamMessage,
     StreamOptions, StreamOrigin, StreamPosition,

@@ -3,8 +3,11 @@
 
 use std::time::Duration;
 
+use crate::rpc::Rejection;
 use crate::service::{Grant, NotCommitted, Preparation, ReplicationState, ServiceError};
 use crate::types::{ErrorCode, PartitionId, Version, lazy_timeout};
+
+const DURABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change is committed once the replicas have done this with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +88,23 @@ pub(super) fn commit_wait(grant: &Grant, rule: CommitRule, version: Version, is_
 
         Ok(())
     }))
+}
+
+/// Waits until the changes up to `version` would survive a power failure, or returns why they would not.
+pub(super) async fn wait_until_durable(grant: &Grant, version: Version) -> Result<(), String> {
+    let Some(committed) = commit_wait(grant, CommitRule::Synced, version, false) else { return Ok(()) };
+
+    match tokio::time::timeout(DURABLE_TIMEOUT, committed).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(error)) => Err(Rejection::of(&error).cause().to_owned()),
+        Err(_) => Err(sync_problem(grant)
+            .unwrap_or_else(|| format!("its turn was not replicated and synced to disk within {DURABLE_TIMEOUT:?}"))),
+    }
+}
+
+/// Why a wait for `CommitRule::Synced` would not end at present.
+pub(super) fn sync_problem(grant: &Grant) -> Option<String> {
+    grant.log().filter(|log| log.has_write_ahead_log())?.durability_problem()
 }
 
 fn uncommitted_error(is_read: bool, reason: &str) -> ServiceError {

@@ -13,36 +13,39 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::data::change::{FinishedTurn, TIMER_DELAY_MAX};
+use super::background_turns::{MESSAGE_OPERATION, operation_of};
+use super::data::change::FinishedTurn;
+use super::data::due::DueKind;
 use super::data::ids::{self, PORTABLE_IDS};
-use super::data::partition::{KeyEntry, Timer};
+use super::data::partition::KeyEntry;
 use super::data::replies::{CallIdentity, GENERATED_RETENTION};
 use super::data::rows::{ReplyRow, remaining_ms};
+use super::data::sends::{KeySend, SENDS};
 use super::durability::{self, CommitRule};
 use super::full_reply::{CallerDetails, FullReply, bare_outcome};
 use super::handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
-use super::inspection::{self, time_to_timer};
 use super::recent_turns::{RecentTurns, RunningTurn};
 use super::stats::Counters;
 use super::store::StateStore;
 use super::subjects::PublishRules;
-use super::turn::{TurnEffects, Update};
+use super::turn::{RequestedSend, TurnEffects};
+use super::validation::{check_effects, has_effect, new_timer_names, parse_key};
 use crate::node::{Ring, WeakRing};
-use crate::rpc::Rejection;
+use crate::rpc::{Rejection, current_trace};
 use crate::service::{Form, Grant, Request, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Version};
-
-/// Fires the key's timer if it is due, and otherwise does nothing.
-pub(super) const TIMER_OPERATION: &str = "$timer";
-/// Runs the turn of a stream message that the owner's consumer has offered.
-pub(super) const MESSAGE_OPERATION: &str = "$message";
-const KEY_MAX_BYTES: usize = 1024;
+use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Time, Version};
 
 /// An outcome that may be shown once all changes up to `version` are committed.
 pub(super) struct UncommittedOutcome {
     pub(super) outcome: Result<Bytes, ServiceError>,
     pub(super) version: Version,
+}
+
+impl UncommittedOutcome {
+    pub(super) fn empty(version: Version) -> Self {
+        Self { outcome: Ok(Bytes::new()), version }
+    }
 }
 
 /// A call for the handler.
@@ -84,13 +87,15 @@ impl TurnExecutor {
     ) -> Result<UncommittedOutcome, ServiceError> {
         let key = parse_key(&request.key)?;
 
-        if request.operation == TIMER_OPERATION && request.form == Form::Native {
-            return self.fire_timer(grant, key, request.remaining).await;
+        if request.form == Form::Native
+            && let Some(kind) = DueKind::ALL.into_iter().find(|kind| operation_of(*kind) == request.operation)
+        {
+            return self.run_due(kind, grant, key, request.remaining).await;
         }
 
-        // A key whose queue is always full would starve its timer. `timer_task` retries and reports a failure.
-        if self.store.owned(grant)?.data.timers.take_crowded_out(&key) {
-            let _ = Box::pin(self.fire_timer(grant, Arc::clone(&key), request.remaining)).await;
+        // A key whose queue is always full would starve its timers and sends. The `scheduler` retries a failure.
+        if let Some(kind) = self.take_crowded_out(grant, &key)? {
+            let _ = Box::pin(self.run_due(kind, grant, Arc::clone(&key), request.remaining)).await;
         }
 
         if request.operation == MESSAGE_OPERATION && request.form == Form::Native {
@@ -184,7 +189,8 @@ impl TurnExecutor {
         };
 
         let reply = identity.map(|call| self.reply_row(call, &outcome));
-        let version = self.store.commit(grant, FinishedTurn { key, effects, reply, mark: None })?;
+        let turn = self.prepare_commit(key, effects, None)?;
+        let version = self.store.commit(grant, FinishedTurn { reply, ..turn })?;
         self.counters.calls.fetch_add(1, Ordering::Relaxed);
 
         Ok(UncommittedOutcome { outcome, version })
@@ -215,7 +221,7 @@ impl TurnExecutor {
             if result.as_ref().is_ok_and(|output| has_effect(&output.effects, state.as_deref())) {
                 return Err(ServiceError::internal(format!(
                     "nothing was changed: '{operation}' is declared as a read, but tried to change the state or timer, \
-                     or to publish"
+                     or to publish or send"
                 )));
             }
 
@@ -226,107 +232,29 @@ impl TurnExecutor {
         self.run_turn(grant, input, finish).await
     }
 
-    async fn fire_timer(
-        &self,
-        grant: &Grant,
-        key: Arc<str>,
-        remaining: Duration,
-    ) -> Result<UncommittedOutcome, ServiceError> {
-        // A turn that was ahead in the key's queue may have cancelled or replaced the timer.
-        let (mut entry, version) = self.current_entry(grant, &key)?;
-        let is_due = |timer: &Timer| timer.due_at <= self.store.clock.now() || !guard::holds(Guard::TimerRecheck);
-        let Some(timer) = entry.timer.take().filter(is_due) else {
-            return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version });
-        };
-
-        durability::admit_write(grant, self.commit_rule, entry.state.as_deref().map_or(0, str::len), remaining).await?;
-
-        let attempt = self.store.owned(grant)?.data.timers.start_turn(&key);
-
-        let id = timer.identity.turn_id(grant);
-        let input = self.input(&key, id, attempt, entry, TurnEvent::Timer);
-
-        self.run_turn(grant, input, |result| self.finish_timer(grant, key, id, result?.effects)).await
-    }
-
-    fn finish_timer(
-        &self,
-        grant: &Grant,
-        key: Arc<str>,
-        id: RequestId,
-        mut effects: TurnEffects,
-    ) -> Result<UncommittedOutcome, ServiceError> {
-        self.identify_timer(id, &mut effects);
-        ids::identify_by_content(id, &key, &mut effects.messages);
-
-        if effects.timer == Update::Keep {
-            effects.timer = Update::Clear;
-        }
-
-        let version = self.store.commit(grant, FinishedTurn { key, effects, reply: None, mark: None })?;
-        self.counters.timers_fired.fetch_add(1, Ordering::Relaxed);
-
-        Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version })
-    }
-
-    async fn apply_message(
-        &self,
-        grant: &Grant,
-        key: Arc<str>,
-        request: &Request,
-    ) -> Result<UncommittedOutcome, ServiceError> {
-        let ticket = inspection::decode(&request.payload)?;
-        let (message, id, entry, mark) = {
-            let held = self.store.owned(grant)?;
-            let message = held.offered_message(ticket)?;
-
-            let mark = held.mark_for(message);
-            if mark.is_none() {
-                return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version: held.data.version() });
-            }
-
-            let id = ids::message_turn_id(message, held.origin_id(grant));
-            (Arc::clone(message), id, held.data.entry(&key), mark)
-        };
-
-        let change_bytes = message.payload.len() + entry.state.as_deref().map_or(0, str::len);
-        durability::admit_write(grant, self.commit_rule, change_bytes, request.remaining).await?;
-
-        let input = self.input(&key, id, message.attempt, entry, TurnEvent::Message(message));
-
-        let finish = |result: Result<TurnOutput, ServiceError>| {
-            let mut effects = result?.effects;
-            self.identify_timer(id, &mut effects);
-            ids::identify_by_position(id, &mut effects.messages);
-
-            let held = self.store.owned(grant)?;
-            held.offered_message(ticket)?;
-            let version = self.store.commit_to(held, grant, FinishedTurn { key, effects, reply: None, mark })?;
-
-            Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version })
-        };
-
-        self.run_turn(grant, input, finish).await
-    }
-
     /// Runs the handler, passes its result to `finish`, and adds the outcome to the key's recent turns.
-    async fn run_turn(
+    pub(super) async fn run_turn(
         &self,
         grant: &Grant,
         input: TurnInput,
         finish: impl FnOnce(Result<TurnOutput, ServiceError>) -> Result<UncommittedOutcome, ServiceError>,
     ) -> Result<UncommittedOutcome, ServiceError> {
         let id = input.id;
-        let is_timer = matches!(input.event, TurnEvent::Timer);
+        let due_kind = match input.event {
+            TurnEvent::Timer(_) => Some(DueKind::Timer),
+            TurnEvent::Send(..) => Some(DueKind::Send),
+            TurnEvent::Call(..) | TurnEvent::Message(_) => None,
+        };
+
         let running = self.recent_turns.begin(&input);
 
         let take_back = |running: RunningTurn<'_>, error| {
             let key = running.discard();
             let mut held = self.store.slot(grant.partition).lock();
 
-            match is_timer {
-                true => held.data.timers.undo_turn(&key),
-                false => held.attempts.undo(id),
+            match due_kind {
+                Some(kind) => held.data.due(kind).undo_turn(&key),
+                None => held.attempts.undo(id),
             }
 
             Err(error)
@@ -350,11 +278,55 @@ impl TurnExecutor {
         guard::holds(Guard::PortableIds) && self.ring().is_none_or(|ring| !ring.any_member_lacks(PORTABLE_IDS))
     }
 
-    /// Gives a new timer an ID that follows from that of its turn.
-    fn identify_timer(&self, turn: RequestId, effects: &mut TurnEffects) {
-        if matches!(effects.timer, Update::Set(_)) && self.has_portable_ids() {
-            effects.timer_id = ids::next_timer_id(turn);
+    /// The ring, provided that all of its members can replicate sends and named timers. Must not be called under a
+    /// partition's lock.
+    pub(super) fn ring_with_sends(&self) -> Result<Ring, ServiceError> {
+        let Some(ring) = self.ring() else {
+            let message = "not executed: the node is starting or leaving; safe to retry";
+            return Err(deferred(ServiceError::new(ErrorCode::Unavailable, message)));
+        };
+
+        let Some(node) = ring.member_without_label(SENDS) else { return Ok(ring) };
+        Err(ServiceError::internal(format!(
+            "nothing was changed: sends and named timers need release 0.6 or later on all nodes; upgrade {node}, or run \
+             'nats-ring forget {node}' if it will not return"
+        )))
+    }
+
+    /// Addresses the sends of a turn. If a restore would repeat the turn, `repeatable_id` is its ID, from which its
+    /// timers and sends take theirs.
+    pub(super) fn prepare_commit(
+        &self,
+        key: Arc<str>,
+        mut effects: TurnEffects,
+        repeatable_id: Option<RequestId>,
+    ) -> Result<FinishedTurn, ServiceError> {
+        if let Some(id) = repeatable_id
+            && effects.timers.iter().any(|timer| timer.delay.is_some())
+            && self.has_portable_ids()
+        {
+            effects.timers.iter_mut().for_each(|timer| timer.id = ids::next_timer_id(id, timer.name.as_deref()));
         }
+
+        if effects.sends.is_empty() && new_timer_names(&effects).next().is_none() {
+            return Ok(FinishedTurn::new(key, effects));
+        }
+
+        let ring = self.ring_with_sends()?;
+        let cause = repeatable_id.unwrap_or_else(|| RequestId::generate(&self.rng));
+        let trace = current_trace();
+
+        let address = |(index, RequestedSend { key: to, operation, body })| {
+            let id = ids::send_id(cause, index, &to, &operation);
+            // A slice of a request would keep the whole receive buffer in memory.
+            let body = Bytes::copy_from_slice(&body);
+            let send = KeySend { from: Arc::clone(&key), to: to.into(), operation, body, id, trace: trace.clone() };
+
+            (ring.partition_for(send.to.as_bytes()), Arc::new(send))
+        };
+
+        let sends = (0..).zip(std::mem::take(&mut effects.sends)).map(address).collect();
+        Ok(FinishedTurn { sends, ..FinishedTurn::new(key, effects) })
     }
 
     /// `None` while the node is starting or leaving.
@@ -363,14 +335,24 @@ impl TurnExecutor {
     }
 
     /// The key's entry, and the version that it depends on.
-    fn current_entry(&self, grant: &Grant, key: &str) -> Result<(KeyEntry, Version), ServiceError> {
+    pub(super) fn current_entry(&self, grant: &Grant, key: &str) -> Result<(KeyEntry, Version), ServiceError> {
         let held = self.store.owned(grant)?;
         Ok((held.data.entry(key), held.data.version()))
     }
 
-    fn input(&self, key: &Arc<str>, id: RequestId, attempt: u32, entry: KeyEntry, event: TurnEvent) -> TurnInput {
-        let timer = entry.timer.and_then(|_| time_to_timer(&entry, self.store.clock.now()));
-        TurnInput { key: Arc::clone(key), id, attempt, state: entry.state, timer, event }
+    pub(super) fn input(
+        &self,
+        key: &Arc<str>,
+        id: RequestId,
+        attempt: u32,
+        entry: KeyEntry,
+        event: TurnEvent,
+    ) -> TurnInput {
+        let now = if entry.timers.all().is_empty() { Time::ZERO } else { self.store.clock.now() };
+        let timer = entry.timers.unnamed_delay(now);
+        let named_timers = entry.timers.named_delays(now);
+
+        TurnInput { key: Arc::clone(key), id, attempt, state: entry.state, timer, named_timers, event }
     }
 
     fn check_output(&self, output: &TurnOutput) -> Result<(), ServiceError> {
@@ -382,16 +364,7 @@ impl TurnExecutor {
             return Err(ServiceError::new(ErrorCode::TooLarge, message));
         }
 
-        if matches!(output.effects.timer, Update::Set(delay) if delay > TIMER_DELAY_MAX) {
-            return Err(ServiceError::internal("nothing was changed: the timer is more than ten years from now"));
-        }
-
-        for message in &output.effects.messages {
-            let checked = self.publish_rules.check(message);
-            checked.map_err(|reason| ServiceError::internal(format!("nothing was changed: {reason}")))?;
-        }
-
-        Ok(())
+        check_effects(&output.effects, &*self.handler, &self.publish_rules)
     }
 }
 
@@ -409,28 +382,7 @@ fn error_code_of(finished: &Result<UncommittedOutcome, ServiceError>) -> Option<
     }
 }
 
-pub(super) fn parse_key(key: &[u8]) -> Result<Arc<str>, ServiceError> {
-    let invalid = || ServiceError::bad_request(format!("a key must be UTF-8 text of 1 to {KEY_MAX_BYTES} bytes"));
-
-    if !(1..=KEY_MAX_BYTES).contains(&key.len()) {
-        return Err(invalid());
-    }
-
-    str::from_utf8(key).map(Arc::from).map_err(|_| invalid())
-}
-
 /// Whether the error is the handler's decision on the call, as opposed to a failure that a retry might not meet.
 fn is_rejection(error: &ServiceError) -> bool {
     ErrorCode::named(&error.code).is_none_or(|code| code.executed() == Executed::No)
-}
-
-/// Whether the effects would change a key that has this state.
-fn has_effect(effects: &TurnEffects, state: Option<&str>) -> bool {
-    let changes_state = match &effects.state {
-        Update::Keep => false,
-        Update::Set(new_state) => Some(&**new_state) != state,
-        Update::Clear => state.is_some(),
-    };
-
-    changes_state || effects.timer != Update::Keep || !effects.messages.is_empty()
 }

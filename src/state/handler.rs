@@ -1,5 +1,6 @@
 //! The code that decides a turn: an application's [`StateHandler`], or any other handler over raw JSON.
 
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +11,11 @@ use futures::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::data::sends::KeySend;
 use super::full_reply::FullReply;
 use super::turn::{Turn, TurnEffects};
 use crate::consumer::StreamMessage;
-use crate::service::{CallerHeaders, Request, ServiceError};
+use crate::service::{CallerHeaders, Form, Request, ServiceError};
 use crate::types::RequestId;
 
 /// Handles the events of keys whose state the ring keeps. See the [module's example](crate::state).
@@ -28,15 +30,15 @@ pub trait StateHandler: Send + Sync + 'static {
     /// to read. A state that cannot be decoded fails the key's turns, and is never reset.
     type State: Serialize + DeserializeOwned + Send;
 
-    /// Handles a call, and returns its reply.
+    /// Handles a call or a [send](Turn::send), and returns its reply.
     ///
     /// # Errors
     /// The caller receives the error. A rejection, such as `bad_request`, `precondition_failed` or a code of your own,
     /// is recorded like a reply: a retry with the same request ID gets it again. After `internal`, `unknown` or a
-    /// [retryable](ServiceError::is_retryable) code, a retry runs the handler again.
+    /// [retryable](ServiceError::is_retryable) code, a retry runs the handler again. A send is retried after any error.
     async fn call(&self, turn: &mut Turn<Self::State>, request: Request) -> Result<Bytes, ServiceError>;
 
-    /// Handles the timer that [`Turn::set_timer`] has set. It is never called early.
+    /// Handles a timer that [`Turn::set_timer`] or [`Turn::set_named_timer`] has set. It is never called early.
     ///
     /// # Errors
     /// The timer is retried with backoff until it succeeds or is cancelled. The default always fails.
@@ -63,7 +65,10 @@ pub trait StateHandler: Send + Sync + 'static {
 pub(crate) enum TurnEvent {
     /// Only a sidecar's worker gets the headers.
     Call(Request, #[cfg_attr(not(feature = "cli"), expect(dead_code))] CallerHeaders),
-    Timer,
+    /// With its name.
+    Timer(Option<Arc<str>>),
+    /// With the time that its attempt has left.
+    Send(Arc<KeySend>, Duration),
     Message(Arc<StreamMessage>),
 }
 
@@ -75,8 +80,9 @@ pub(crate) struct TurnInput {
     pub(crate) attempt: u32,
     /// As JSON.
     pub(crate) state: Option<Arc<str>>,
-    /// The time until the key's timer fires.
+    /// The time until the key's unnamed timer fires.
     pub(crate) timer: Option<Duration>,
+    pub(crate) named_timers: BTreeMap<String, Duration>,
     pub(crate) event: TurnEvent,
 }
 
@@ -113,8 +119,11 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     /// The operations for plain clients.
     fn operations(&self) -> Vec<&'static str>;
 
-    /// Fails if the handler lacks the operation.
+    /// Fails unless callers may use the operation.
     fn check_operation(&self, operation: &str) -> Result<(), ServiceError>;
+
+    /// Whether only sends reach the operation.
+    fn is_internal(&self, operation: &str) -> bool;
 
     /// Whether the operation is declared not to change anything.
     fn is_read(&self, operation: &str) -> bool;
@@ -127,8 +136,8 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     /// Called when an operator has replaced or deleted the key's state.
     fn on_repair(&self, _key: &str) {}
 
-    /// How many timers the handler can take at once for now.
-    fn timer_concurrency(&self) -> usize {
+    /// How many timers, and how many sends, the handler can take at once for now.
+    fn background_concurrency(&self) -> usize {
         usize::MAX
     }
 }
@@ -139,23 +148,42 @@ pub(super) struct TypedHandler<H> {
     /// Including the reads. If there are none, any operation is accepted.
     pub(super) operations: Vec<&'static str>,
     pub(super) reads: Vec<&'static str>,
+    pub(super) internal: Vec<&'static str>,
 }
 
 impl<H: StateHandler> TypedHandler<H> {
+    pub(super) fn new(handler: H) -> Self {
+        Self { handler, operations: Vec::new(), reads: Vec::new(), internal: Vec::new() }
+    }
+
     async fn run_turn(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
-        let TurnInput { key, id, attempt, state, timer, event } = input;
+        let TurnInput { key, state, .. } = &input;
         let state = state.as_deref().map(serde_json::from_str).transpose().map_err(|error| {
             ServiceError::internal(format!("nothing was changed: cannot decode the state of key '{key:.64}': {error}"))
         })?;
 
-        let mut turn = Turn::new(key, id, attempt, state, timer);
+        let (mut turn, event) = Turn::begin(input, state);
         let reply = match event {
             TurnEvent::Call(request, _) => FullReply::escape(self.handler.call(&mut turn, request).await?)?,
             TurnEvent::Message(message) => self.handler.message(&mut turn, &message).await.map(|()| Bytes::new())?,
-            TurnEvent::Timer => self.handler.timer(&mut turn).await.map(|()| Bytes::new())?,
+            TurnEvent::Send(send, remaining) => {
+                self.handler.call(&mut turn, request_of(&send, remaining)).await.map(|_| Bytes::new())?
+            }
+            TurnEvent::Timer(_) => self.handler.timer(&mut turn).await.map(|()| Bytes::new())?,
         };
 
         Ok(TurnOutput { reply, effects: turn.into_effects()? })
+    }
+}
+
+fn request_of(send: &KeySend, remaining: Duration) -> Request {
+    Request {
+        operation: send.operation.clone(),
+        key: Bytes::copy_from_slice(send.to.as_bytes()),
+        payload: send.body.clone(),
+        form: Form::Native,
+        remaining,
+        once: None,
     }
 }
 
@@ -168,7 +196,7 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
     }
 
     fn operations(&self) -> Vec<&'static str> {
-        self.operations.clone()
+        self.operations.iter().copied().filter(|operation| !self.is_internal(operation)).collect()
     }
 
     fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
@@ -176,14 +204,18 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
             return Err(ServiceError::bad_request(format!("invalid operation '{operation:.64}': '$' is reserved")));
         }
 
-        if self.operations.is_empty() || self.operations.contains(&operation) {
+        if (self.operations.is_empty() || self.operations.contains(&operation)) && !self.is_internal(operation) {
             return Ok(());
         }
 
-        Err(ServiceError::unknown_operation(operation, &self.operations))
+        Err(ServiceError::unknown_operation(operation, &self.operations()))
+    }
+
+    fn is_internal(&self, operation: &str) -> bool {
+        self.internal.contains(&operation)
     }
 
     fn is_read(&self, operation: &str) -> bool {
-        self.reads.contains(&operation)
+        self.reads.contains(&operation) && !self.is_internal(operation)
     }
 }

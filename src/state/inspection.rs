@@ -1,4 +1,4 @@
-//! The internal operations with which operators read, list, change and import state, and their messages. They are
+//! The internal operations with which operators read, list and change state, and their messages. They are
 //! encoded with postcard, so fields can only be appended.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -8,7 +8,6 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::data::frozen::KeyItem;
 use super::data::partition::{KeyEntry, PartitionState};
 use crate::service::ServiceError;
 use crate::types::{SharedSort, Time};
@@ -17,16 +16,16 @@ use crate::types::{SharedSort, Time};
 pub(super) const GET_OPERATION: &str = "$get";
 /// Takes a `ListRequest` for the partition of the call's key, and returns a `KeyPage`.
 pub(super) const LIST_OPERATION: &str = "$list";
-/// Like `LIST_OPERATION`, for the keys with a failing timer or message.
+/// Like `LIST_OPERATION`, for the keys with a failing timer, send or message.
 pub(super) const FAILING_OPERATION: &str = "$failing";
 /// Takes the new state as JSON text.
 pub(super) const SET_OPERATION: &str = "$set";
 /// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
 pub(super) const DELETE_OPERATION: &str = "$delete";
-/// Returns whether the key had a message that could not be published.
+/// Returns whether the key had a message that could not be published, or a failing send.
 pub(super) const SKIP_OPERATION: &str = "$skip";
-/// Takes an `ImportRequest`, extended by its timer's ID. Returns false if the key keeps what it has.
-pub(super) const IMPORT_OPERATION: &str = "$import";
+/// Discards the key's waiting sends, and returns their number.
+pub(super) const DISCARD_OPERATION: &str = "$discard";
 
 /// The size of a listed key apart from its name.
 const SUMMARY_OVERHEAD_BYTES: usize = 32;
@@ -35,9 +34,9 @@ const SUMMARY_OVERHEAD_BYTES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyState {
-    /// The state as JSON text. `None` if the key has only a timer or messages.
+    /// The state as JSON text. `None` if the key has only timers, sends or messages.
     pub state: Option<String>,
-    /// The time until the key's timer fires, which is zero if it is overdue.
+    /// The time until the key's unnamed timer fires, which is zero if it is overdue.
     pub timer: Option<Duration>,
     /// The number of committed messages that no stream has stored yet.
     pub pending_messages: u64,
@@ -51,7 +50,7 @@ pub struct KeySummary {
     pub key: String,
     /// The size of its state as JSON text. Zero if the key has no state.
     pub state_bytes: u64,
-    /// The time until its timer fires, which is zero if it is overdue.
+    /// The time until its next timer fires, which is zero if it is overdue.
     pub timer: Option<Duration>,
 }
 
@@ -123,12 +122,6 @@ impl ListRequest {
     }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ImportRequest {
-    pub(super) item: KeyItem,
-    pub(super) overwrite: bool,
-}
-
 pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, ServiceError> {
     postcard::to_stdvec(message).map(Bytes::from).map_err(ServiceError::internal)
 }
@@ -151,18 +144,18 @@ fn malformed(error: postcard::Error) -> ServiceError {
     ServiceError::bad_request(format!("not a message of a stateful ring: {error}"))
 }
 
-pub(super) fn time_to_timer(entry: &KeyEntry, now: Time) -> Option<Duration> {
-    entry.timer.map(|timer| timer.due_at.since(now))
+fn time_to_timer(entry: &KeyEntry, now: Time) -> Option<Duration> {
+    entry.timers.earliest().map(|timer| timer.due_at.since(now))
 }
 
 pub(super) fn get(partition: &PartitionState, key: &str, now: Time) -> Option<KeyState> {
     let entry = partition.entry(key);
     let pending_messages = partition.messages_of(key).count() as u64;
 
-    if entry.is_empty() && pending_messages == 0 {
+    if entry.is_empty() && pending_messages == 0 && partition.sends.count_of(key) == 0 {
         return None;
     }
 
     let state = entry.state.as_deref().map(str::to_owned);
-    Some(KeyState { state, timer: time_to_timer(&entry, now), pending_messages })
+    Some(KeyState { state, timer: entry.timers.unnamed_delay(now), pending_messages })
 }

@@ -1,10 +1,10 @@
 //! Sharded state that survives crashes: you write a function from a key's state and an event to its new state, and the
 //! ring stores, replicates and moves that state.
 //!
-//! A *turn* passes one key's state and one event, a call or a timer, to a [`StateHandler`]. The turns of a key run one
-//! at a time. A turn's new state, reply, timer and outgoing messages commit together, on all in-sync replicas, before
-//! the caller gets the reply. The handler may run again for an event whose turn did not commit, so its effects outside
-//! the [`Turn`] must be idempotent.
+//! A *turn* passes one key's state and one event, such as a call or a timer, to a [`StateHandler`]. The turns of a key
+//! run one at a time. A turn's new state, reply, timers, [sends](Turn::send) to other keys and outgoing messages commit
+//! together, on all in-sync replicas, before the caller gets the reply. The handler may run again for an event whose
+//! turn did not commit, so its effects outside the [`Turn`] must be idempotent.
 //!
 //! ```no_run
 //! use nats_ring::state::{StateHandler, Stateful, Turn};
@@ -38,28 +38,31 @@
 //! - The API: `builder` starts a node, and `handler` and `turn` are what an application implements and uses.
 //! - Operators: `client` sends the messages in `inspection`. The owner changes a key in `repair`, and reads it in
 //!   `queries`, whose `report` includes the `recent_turns`.
-//! - `backup` serves exports and imports, and `backup_client` requests them.
+//! - `backup` serves and requests exports and imports.
 //! - `data` has a partition's contents and their format.
-//! - Execution: `store` holds the partitions and commits changes, `executor` runs a turn, and `durability` says when
-//!   its outcome may be shown. `service` connects them to the ring, and `stats` reports on them. `full_reply` carries
-//!   a call's headers and status.
-//! - Background work: `timer_task` fires timers, and `publisher` sends messages to the `subjects` that are allowed,
-//!   through `streams`. `consumption` turns the messages of a stream into turns.
+//! - Execution: `store` has the `held` partitions and commits changes. `executor` runs a turn, `validation` checks its
+//!   effects, and `durability` says when its outcome may be shown. `service` connects them to the ring, and `stats`
+//!   reports on them. `full_reply` carries a call's headers and status.
+//! - Output: `publisher` passes messages to the `subjects` that are allowed, through `streams`. `courier` passes sends
+//!   to their targets' partitions, in a `delivery`.
+//! - `background_turns`: the `scheduler` starts those of timers and sends, and `consumption` those of stream messages.
 //!
-//! Every turn, also that of a timer or message, is a call through the ring. The ring therefore serialises the turns of
-//! a key, and waits for them before a handoff.
+//! Every turn, also that of a timer, send or message, is a call through the ring. The ring therefore serialises the
+//! turns of a key, and waits for them before a handoff.
 
+mod background_turns;
 mod backup;
-#[cfg(feature = "cli")]
-mod backup_client;
 mod builder;
 mod client;
 mod consumption;
+mod courier;
 mod data;
+mod delivery;
 mod durability;
 mod executor;
 mod full_reply;
 mod handler;
+mod held;
 #[cfg(feature = "testing")]
 mod in_memory;
 mod inspection;
@@ -68,31 +71,35 @@ mod queries;
 mod recent_turns;
 mod repair;
 mod report;
+mod scheduler;
 mod service;
-#[cfg(all(feature = "cli", feature = "guard-switches"))]
-mod simulated_backup;
 mod stats;
 mod store;
 mod streams;
 mod subjects;
-mod timer_task;
 mod turn;
+mod validation;
 
 #[cfg(feature = "cli")]
-pub(crate) use backup::{ExportResponse, PositionImportId, StateCensus};
+pub(crate) use backup::plan::{FileSummary, ImportPlan};
+#[cfg(all(feature = "cli", feature = "guard-switches"))]
+#[doc(hidden)]
+pub use backup::simulated::SimulatedBackup;
 #[cfg(feature = "cli")]
-pub(crate) use backup_client::StateBackupClient;
+pub(crate) use backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus};
 #[cfg(feature = "cli")]
 pub(crate) use builder::{DEDUP_WINDOWS, StateSettings};
 pub use builder::{Stateful, StatefulConsumer};
 pub use client::StateClient;
 #[cfg(feature = "cli")]
-pub(crate) use data::frozen::KeyItem;
+pub(crate) use data::frozen::{KeyItem, SendItem};
 #[cfg(feature = "cli")]
 pub(crate) use data::imported::SourcePosition;
 pub use data::replies::request_id;
 #[cfg(feature = "cli")]
-pub(crate) use data::rows::OutgoingMessage;
+pub(crate) use data::rows::{MessageId, OutgoingMessage};
+#[cfg(feature = "cli")]
+pub(crate) use data::timers::{NAMED_TIMERS_MAX, check_timer_name};
 #[cfg(feature = "cli")]
 pub(crate) use full_reply::{FULL_REPLIES, FullReply, with_headers};
 pub use handler::StateHandler;
@@ -102,11 +109,8 @@ pub use inspection::{KeyPage, KeyState, KeySummary};
 pub use report::{EventKind, KeyReport, TurnSummary, WaitingWork};
 #[cfg(feature = "cli")]
 pub(crate) use service::{STATE_KIND, StateService};
-#[cfg(all(feature = "cli", feature = "guard-switches"))]
-#[doc(hidden)]
-pub use simulated_backup::SimulatedBackup;
 #[cfg(feature = "cli")]
 pub(crate) use stats::StateStats;
 pub use turn::Turn;
 #[cfg(feature = "cli")]
-pub(crate) use turn::{TurnEffects, Update};
+pub(crate) use turn::{RequestedSend, TimerUpdate, TurnEffects, Update};

@@ -17,11 +17,11 @@ use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage, PendingMessage};
-use super::durability::{CommitRule, commit_wait};
+use super::durability::{CommitRule, commit_wait, wait_until_durable};
 use super::executor::TurnExecutor;
-use super::store::{HeldPartition, StateSlot, StateStore};
+use super::held::HeldPartition;
+use super::store::{StateSlot, StateStore};
 use super::subjects::message_id;
-use crate::rpc::Rejection;
 use crate::service::Grant;
 use crate::types::Backoff;
 use crate::types::guard::{self, Guard};
@@ -32,7 +32,6 @@ const BATCH_MESSAGES_MAX: usize = 256;
 const IN_FLIGHT_MAX_BYTES: usize = 1024 * 1024;
 /// The minimum size that a message counts against that limit.
 const IN_FLIGHT_MIN_BYTES: usize = 4096;
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a planned release waits for an acknowledgement.
 pub(super) const RELEASE_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How soon messages are looked at again while their partition cannot serve.
@@ -390,14 +389,5 @@ async fn wait_until_committed(grant: &Grant, id: MessageId) -> Result<(), String
         return Ok(());
     }
 
-    let Some(committed) = commit_wait(grant, CommitRule::Synced, id.version, false) else { return Ok(()) };
-
-    match tokio::time::timeout(COMMIT_TIMEOUT, committed).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(Rejection::of(&error).cause().to_owned()),
-        Err(_) => Err(grant
-            .log()
-            .and_then(|log| log.durability_problem())
-            .unwrap_or_else(|| format!("its turn was not replicated and synced to disk within {COMMIT_TIMEOUT:?}"))),
-    }
+    wait_until_durable(grant, id.version).await
 }

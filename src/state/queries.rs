@@ -2,12 +2,15 @@
 //! inspected. Start at `execute`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::executor::{TurnExecutor, UncommittedOutcome, parse_key};
+use super::data::due::DueAttempts;
+use super::executor::{TurnExecutor, UncommittedOutcome};
 use super::full_reply::split_headers;
-use super::inspection::{self, FAILING_OPERATION, GET_OPERATION, LIST_OPERATION, ListRequest, time_to_timer};
-use super::report::{EventKind, KeyReport, WaitingWork};
-use super::store::HeldPartition;
+use super::held::HeldPartition;
+use super::inspection::{self, FAILING_OPERATION, GET_OPERATION, LIST_OPERATION, ListRequest};
+use super::report::{EventKind, KeyReport, WaitingWork, shortened};
+use super::validation::parse_key;
 use crate::consumer::{LaneBacklog, PartitionTasks};
 use crate::service::{Grant, Request, ServiceError};
 use crate::types::Time;
@@ -51,6 +54,8 @@ fn list_failing(
     let mut keys = BTreeSet::new();
     keys.extend(with_failing_message.iter().map(String::as_str));
     keys.extend(held.data.timers.failing_keys());
+    keys.extend(held.data.sends.due.failing_keys());
+    keys.extend(held.undelivered().map(|(send, _)| &*send.from));
     keys.extend(held.publish_failures().map(|(key, _)| key));
 
     let entries = keys.range::<str, _>(request.range()).map(|key| (*key, held.data.entry(key)));
@@ -63,7 +68,7 @@ fn get(
     executor: &TurnExecutor,
     consumer: Option<&PartitionTasks>,
     grant: &Grant,
-    key: &str,
+    key: &Arc<str>,
 ) -> Result<UncommittedOutcome, ServiceError> {
     let now = executor.store.clock.now();
 
@@ -74,9 +79,17 @@ fn get(
     let turns = executor.recent_turns.of_key(key);
 
     let held = executor.store.owned(grant)?;
-    let waiting = [calls, waiting_timer(&held, key, now), messages, waiting_publishes(&held, key, now)];
+    let waiting = [
+        calls,
+        waiting_timer(&held, key, now),
+        messages,
+        waiting_publishes(&held, key, now),
+        received_sends(&held, key, now),
+        outgoing_sends(&held, key, now),
+    ];
 
-    let report = KeyReport { held: None, waiting: waiting.into_iter().flatten().collect(), turns };
+    let timers = held.data.entry(key).timers.named_delays(now);
+    let report = KeyReport { held: None, timers, waiting: waiting.into_iter().flatten().collect(), turns };
     let report = serde_json::to_string(&report).map_err(ServiceError::internal)?;
     let outcome = inspection::encode(&(inspection::get(&held.data, key, now), Some(report)));
 
@@ -92,13 +105,49 @@ fn waiting_calls(operations: &[String]) -> Option<WaitingWork> {
 }
 
 fn waiting_timer(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWork> {
-    let mut work = WaitingWork::new(EventKind::Timer, 1);
-    work.next_attempt = time_to_timer(&held.data.entry(key), now)?;
+    let timers = held.data.entry(key).timers;
+    let first = timers.earliest()?;
 
-    if let Some(attempts) = held.data.timers.attempts_of(key) {
+    let mut work = WaitingWork::new(EventKind::Timer, timers.all().len() as u64);
+    work.name = first.name.as_deref().map(shortened);
+    work.next_attempt = first.due_at.since(now);
+
+    Some(with_attempts(work, held.data.timers.attempts_of(key), now))
+}
+
+fn received_sends(held: &HeldPartition, key: &Arc<str>, now: Time) -> Option<WaitingWork> {
+    let sends = &held.data.sends;
+    let (_, first) = sends.next_for(key)?;
+
+    let mut work = WaitingWork::new(EventKind::Send, sends.received_by(key).count() as u64);
+    work.name = Some(shortened(&first.operation));
+    work.peer = Some(shortened(&first.from));
+
+    Some(with_attempts(work, sends.due.attempts_of(key), now))
+}
+
+fn with_attempts(mut work: WaitingWork, attempts: Option<DueAttempts<'_>>, now: Time) -> WaitingWork {
+    if let Some(attempts) = attempts {
         work.attempts = attempts.failures;
         work.last_error = attempts.last_error.map(str::to_owned);
         work.next_attempt = attempts.retry_at.unwrap_or(now).since(now);
+    }
+
+    work
+}
+
+fn outgoing_sends(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWork> {
+    let of_key = || held.data.sends.outgoing().iter().filter(|(_, send)| *send.from == *key);
+    let ((target, _), oldest) = of_key().min_by_key(|((_, position), _)| position)?;
+
+    let mut work = WaitingWork::new(EventKind::Outgoing, of_key().count() as u64);
+    work.name = Some(shortened(&oldest.operation));
+    work.peer = Some(shortened(&oldest.to));
+
+    if let Some(failure) = held.failed_deliveries.get(target) {
+        work.attempts = failure.attempts;
+        work.last_error = Some(failure.last_error.clone());
+        work.next_attempt = failure.retry_at.since(now);
     }
 
     Some(work)
@@ -132,9 +181,4 @@ fn waiting_publishes(held: &HeldPartition, key: &str, now: Time) -> Option<Waiti
     }
 
     Some(work)
-}
-
-/// The report must fit in one message with the largest state.
-fn shortened(name: &str) -> String {
-    format!("{name:.128}")
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::handler::{TurnEvent, TurnInput};
-use super::report::{EventKind, TurnSummary};
+use super::report::{EventKind, TurnSummary, shortened};
 use crate::types::{Clock, Time};
 
 const TURNS_PER_KEY: usize = 8;
@@ -15,8 +15,16 @@ const OPERATION_MAX_BYTES: usize = 64;
 
 enum TurnCause {
     Call { operation: Box<str> },
-    Timer,
+    Timer { name: Option<Arc<str>> },
+    Send { operation: Box<str>, from: Arc<str> },
     Message { sequence: u64 },
+}
+
+fn start_of(operation: &str) -> Box<str> {
+    match operation.len() {
+        ..=OPERATION_MAX_BYTES => operation.into(),
+        _ => operation.chars().take(OPERATION_MAX_BYTES).collect(),
+    }
 }
 
 struct LoggedTurn {
@@ -32,10 +40,12 @@ impl LoggedTurn {
     fn summary(&self, now: Time) -> TurnSummary {
         let (kind, name, sequence) = match &self.cause {
             TurnCause::Call { operation } => (EventKind::Call, Some(operation.to_string()), None),
-            TurnCause::Timer => (EventKind::Timer, None, None),
+            TurnCause::Timer { name } => (EventKind::Timer, name.as_deref().map(shortened), None),
+            TurnCause::Send { operation, .. } => (EventKind::Send, Some(operation.to_string()), None),
             TurnCause::Message { sequence } => (EventKind::Message, None, Some(*sequence)),
         };
 
+        let peer = if let TurnCause::Send { from, .. } = &self.cause { Some(shortened(from)) } else { None };
         let age = now.since(self.started_at);
         let without_error = if self.duration.is_some() { "ok" } else { "running" };
         let outcome = self.error_code.as_deref().unwrap_or(without_error).to_owned();
@@ -43,6 +53,7 @@ impl LoggedTurn {
         TurnSummary {
             kind,
             name,
+            peer,
             sequence,
             attempt: self.attempt,
             outcome,
@@ -100,11 +111,11 @@ impl RecentTurns {
     /// The key must have no other running turn.
     pub(super) fn begin(&self, input: &TurnInput) -> RunningTurn<'_> {
         let cause = match &input.event {
-            TurnEvent::Call(request, _) if request.operation.len() > OPERATION_MAX_BYTES => {
-                TurnCause::Call { operation: request.operation.chars().take(OPERATION_MAX_BYTES).collect() }
+            TurnEvent::Call(request, _) => TurnCause::Call { operation: start_of(&request.operation) },
+            TurnEvent::Timer(name) => TurnCause::Timer { name: name.clone() },
+            TurnEvent::Send(send, _) => {
+                TurnCause::Send { operation: start_of(&send.operation), from: Arc::clone(&send.from) }
             }
-            TurnEvent::Call(request, _) => TurnCause::Call { operation: request.operation.as_str().into() },
-            TurnEvent::Timer => TurnCause::Timer,
             TurnEvent::Message(message) => TurnCause::Message { sequence: message.sequence },
         };
 
@@ -180,8 +191,15 @@ mod tests {
         let turns = RecentTurns::new(Arc::new(ManualClock::default()));
         let run = |key: &str| {
             let id = RequestId::from_u128(0);
-            let input =
-                TurnInput { key: key.into(), id, attempt: 1, state: None, timer: None, event: TurnEvent::Timer };
+            let input = TurnInput {
+                key: key.into(),
+                id,
+                attempt: 1,
+                state: None,
+                timer: None,
+                named_timers: [].into(),
+                event: TurnEvent::Timer(None),
+            };
 
             turns.begin(&input).end(None);
         };

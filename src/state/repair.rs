@@ -5,21 +5,23 @@ use std::sync::Arc;
 
 use serde_json::value::RawValue;
 
-use super::data::change::{FinishedTurn, TIMER_DELAY_MAX};
-use super::data::frozen::KeyItem;
+use super::backup::records::{self, IMPORT_OPERATION};
+use super::data::due::DueKind;
 use super::data::partition::KeyEntry;
 use super::data::replies::CallIdentity;
-use super::data::rows::{MESSAGE_ID_HEADER, MessageId};
+use super::data::rows::MessageId;
+use super::data::sends::KeySend;
 use super::durability;
-use super::executor::{CallStart, TurnExecutor, UncommittedOutcome, parse_key};
+use super::executor::{CallStart, TurnExecutor, UncommittedOutcome};
 use super::handler::TurnOutput;
-use super::inspection::{self, DELETE_OPERATION, IMPORT_OPERATION, ImportRequest, SET_OPERATION, SKIP_OPERATION};
-use super::subjects::{check_message_id, parse_message_id};
-use super::turn::{TurnEffects, Update};
+use super::held::HeldPartition;
+use super::inspection::{self, DELETE_OPERATION, DISCARD_OPERATION, SET_OPERATION, SKIP_OPERATION};
+use super::turn::{TimerUpdate, TurnEffects, Update};
+use super::validation::parse_key;
 use crate::service::{Grant, Request, ServiceError};
-use crate::types::ErrorCode;
 
-pub(super) const OPERATIONS: [&str; 4] = [SET_OPERATION, DELETE_OPERATION, SKIP_OPERATION, IMPORT_OPERATION];
+pub(super) const OPERATIONS: [&str; 5] =
+    [SET_OPERATION, DELETE_OPERATION, SKIP_OPERATION, DISCARD_OPERATION, IMPORT_OPERATION];
 
 impl TurnExecutor {
     /// Executes one of `OPERATIONS`. It is deduplicated like a call, because a late duplicate would undo newer turns.
@@ -33,15 +35,18 @@ impl TurnExecutor {
         };
 
         if request.operation == IMPORT_OPERATION {
-            return self.import(grant, key, &entry, request).await;
+            return records::store(self, grant, key, &entry, request).await;
         }
 
         durability::check_replicas(grant, self.commit_rule)?;
 
         let output = match request.operation.as_str() {
             SET_OPERATION => plan_replacement(&request.payload)?,
-            DELETE_OPERATION => self.plan_deletion(grant, &key, &entry, inspection::decode(&request.payload)?)?,
-            _ => self.plan_skip(grant, &key)?,
+            DELETE_OPERATION => {
+                plan_deletion(&*self.store.owned(grant)?, &key, &entry, inspection::decode(&request.payload)?)?
+            }
+            DISCARD_OPERATION => plan_discard(&*self.store.owned(grant)?, &key)?,
+            _ => plan_skip(&*self.store.owned(grant)?, &key)?,
         };
 
         let changes_state = output.effects.state != Update::Keep;
@@ -49,126 +54,78 @@ impl TurnExecutor {
 
         if changes_state {
             self.handler.on_repair(&key);
-            self.store.slot(grant.partition).lock().data.timers.retry_now(&key, self.store.clock.now());
+
+            let mut held = self.store.slot(grant.partition).lock();
+            DueKind::ALL.into_iter().for_each(|kind| held.data.due(kind).retry_now(&key, self.store.clock.now()));
         }
 
         Ok(finished)
     }
+}
 
-    fn plan_deletion(
-        &self,
-        grant: &Grant,
-        key: &str,
-        entry: &KeyEntry,
-        discards_messages: bool,
-    ) -> Result<TurnOutput, ServiceError> {
-        let has_messages = discards_messages && self.store.owned(grant)?.data.messages_of(key).next().is_some();
-        let reply = inspection::encode(&(!entry.is_empty() || has_messages))?;
-        let effects =
-            TurnEffects { state: Update::Clear, timer: Update::Clear, discards_messages, ..TurnEffects::default() };
+fn plan_deletion(
+    held: &HeldPartition,
+    key: &str,
+    entry: &KeyEntry,
+    discards_messages: bool,
+) -> Result<TurnOutput, ServiceError> {
+    let has_messages = discards_messages && held.data.messages_of(key).next().is_some();
+    let reply = inspection::encode(&(!entry.is_empty() || has_messages))?;
 
-        Ok(TurnOutput { reply, effects })
+    let effects = TurnEffects {
+        state: Update::Clear,
+        cancels_named_timers: true,
+        timers: vec![TimerUpdate::new(None, None)],
+        discards_messages,
+        ..TurnEffects::default()
+    };
+
+    Ok(TurnOutput { reply, effects })
+}
+
+fn plan_discard(held: &HeldPartition, key: &str) -> Result<TurnOutput, ServiceError> {
+    let sends = held.data.sends.count_of(key) as u64;
+    if sends > 0 {
+        tracing::warn!(?key, sends, "discarding a key's waiting sends at an operator's request");
     }
 
-    /// Only a message that has failed is discarded, because any other may be about to be stored.
-    fn plan_skip(&self, grant: &Grant, key: &str) -> Result<TurnOutput, ServiceError> {
-        let held = self.store.owned(grant)?;
-        let has_failed = |id: &MessageId| held.failed_messages.get(id).is_some_and(|failure| failure.was_sent);
-        let skipped_message = held.data.messages_of(key).next().filter(has_failed);
+    let effects = TurnEffects { discards_sends: sends > 0, ..TurnEffects::default() };
+    Ok(TurnOutput { reply: inspection::encode(&sends)?, effects })
+}
 
-        if let Some(message) = skipped_message.and_then(|id| held.data.outbox().get(&id)) {
-            let subject = &message.content.subject;
-            let body = String::from_utf8_lossy(&message.content.body);
+/// Only work that has failed is discarded, because any other may be about to succeed.
+fn plan_skip(held: &HeldPartition, key: &Arc<str>) -> Result<TurnOutput, ServiceError> {
+    let skipped_message = message_to_skip(held, key);
+    let finished_send = if skipped_message.is_none() { send_to_skip(held, key) } else { None };
+    let reply = inspection::encode(&(skipped_message.is_some() || finished_send.is_some()))?;
 
-            tracing::warn!(?key, ?subject, body = ?format!("{body:.1024}"), "skipping a message at an operator's request");
-        }
+    Ok(TurnOutput { reply, effects: TurnEffects { skipped_message, finished_send, ..TurnEffects::default() } })
+}
 
-        let reply = inspection::encode(&skipped_message.is_some())?;
-        Ok(TurnOutput { reply, effects: TurnEffects { skipped_message, ..TurnEffects::default() } })
-    }
+fn message_to_skip(held: &HeldPartition, key: &str) -> Option<MessageId> {
+    let has_failed = |id: &MessageId| held.failed_messages.get(id).is_some_and(|failure| failure.was_sent);
+    let id = held.data.messages_of(key).next().filter(has_failed)?;
 
-    /// Stores an exported state and timer, or adds an exported message.
-    async fn import(
-        &self,
-        grant: &Grant,
-        key: Arc<str>,
-        entry: &KeyEntry,
-        request: &Request,
-    ) -> Result<UncommittedOutcome, ServiceError> {
-        let (ImportRequest { mut item, overwrite }, timer_id) = inspection::decode_extended(&request.payload)?;
-        item.set_timer_id(timer_id);
+    let content = &held.data.outbox().get(&id)?.content;
+    let body = excerpt(&content.body);
+    tracing::warn!(?key, subject = ?content.subject, ?body, "skipping a message at an operator's request");
 
-        durability::admit_write(grant, self.commit_rule, request.payload.len(), request.remaining).await?;
+    Some(id)
+}
 
-        let is_stored = match &item {
-            KeyItem::Entry { .. } => overwrite || entry.is_empty(),
-            KeyItem::Message { id, .. } => !self.is_queued(grant, &key, id.as_deref())?,
-        };
+fn send_to_skip(held: &HeldPartition, key: &Arc<str>) -> Option<(MessageId, Arc<KeySend>)> {
+    let error = held.data.sends.due.attempts_of(key)?.last_error?;
+    let (position, send) = held.data.sends.next_for(key)?;
 
-        let effects = match is_stored {
-            true => self.effects_of(item).map_err(ServiceError::bad_request)?,
-            false => TurnEffects::default(),
-        };
+    let KeySend { from, operation, .. } = &*send;
+    let body = excerpt(&send.body);
+    tracing::warn!(?key, ?from, ?operation, ?body, error, "skipping a send at an operator's request");
 
-        let outcome = inspection::encode(&is_stored);
-        let reply = CallIdentity::of(request).map(|call| self.reply_row(call, &outcome));
-        let committed = self.store.commit(grant, FinishedTurn { key, effects, reply, mark: None });
-        let version = committed.map_err(|error| self.import_failure(grant, request.payload.len(), error))?;
+    Some((position, send))
+}
 
-        Ok(UncommittedOutcome { outcome, version })
-    }
-
-    /// Whether the key has an unpublished message with this ID.
-    fn is_queued(&self, grant: &Grant, key: &str, wanted_id: Option<&str>) -> Result<bool, ServiceError> {
-        let Some(wanted_id) = wanted_id else { return Ok(false) };
-        let held = self.store.owned(grant)?;
-
-        let with_generated_id = parse_message_id(grant, wanted_id).and_then(|id| held.data.outbox().get(&id));
-        Ok(with_generated_id.is_some_and(|message| *message.key == *key) || held.data.has_message(key, wanted_id))
-    }
-
-    /// A partition that is full of state alone stays so, and the importer must not wait for room.
-    fn import_failure(&self, grant: &Grant, record_bytes: usize, error: ServiceError) -> ServiceError {
-        let Ok(usage) = self.store.owned(grant).map(|held| held.data.usage()) else { return error };
-
-        let has_temporary_data = usage.total_bytes() > usage.key_bytes;
-        let fits_beside_state = usage.key_bytes + record_bytes as u64 <= self.store.quota_bytes();
-
-        if error.code != ErrorCode::Overloaded.as_str() || has_temporary_data && fits_beside_state {
-            return error;
-        }
-
-        let message = format!(
-            "the record does not fit in partition {}, which uses {} of its quota of {} bytes; raise \
-             --state-quota on all nodes, or --memory if that is not set, and repeat the import",
-            grant.partition,
-            usage.key_bytes,
-            self.store.quota_bytes()
-        );
-
-        ServiceError::new(ErrorCode::TooLarge, message)
-    }
-
-    fn effects_of(&self, item: KeyItem) -> Result<TurnEffects, String> {
-        match item {
-            KeyItem::Entry { state, timer, timer_id } => Ok(TurnEffects {
-                state: state.map_or(Update::Clear, Update::Set),
-                timer: timer.map_or(Update::Clear, |delay| Update::Set(delay.min(TIMER_DELAY_MAX))),
-                timer_id: if timer_id.is_some() && self.has_portable_ids() { timer_id } else { None },
-                ..TurnEffects::default()
-            }),
-            KeyItem::Message { id, mut content } => {
-                self.publish_rules.check(&content)?;
-
-                if let Some(id) = id {
-                    check_message_id(&id)?;
-                    content.headers.push((MESSAGE_ID_HEADER.to_owned(), id));
-                }
-
-                Ok(TurnEffects { messages: vec![content], ..TurnEffects::default() })
-            }
-        }
-    }
+fn excerpt(body: &[u8]) -> String {
+    format!("{:.1024}", String::from_utf8_lossy(body))
 }
 
 fn plan_replacement(payload: &[u8]) -> Result<TurnOutput, ServiceError> {

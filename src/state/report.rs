@@ -1,5 +1,6 @@
 //! An owner's account of one key. It travels as JSON, so that later releases can add fields and kinds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,9 @@ use super::inspection::KeyState;
 pub struct KeyReport {
     /// `None` if the ring holds nothing for the key.
     pub held: Option<KeyState>,
+    /// The time until each named timer fires.
+    #[serde(default)]
+    pub timers: BTreeMap<String, Duration>,
     /// At most one item of each kind.
     pub waiting: Vec<WaitingWork>,
     /// Up to eight turns on the current owner, newest first. A node has those of its 2,048 to 4,096 latest keys.
@@ -21,7 +25,7 @@ pub struct KeyReport {
 }
 
 impl KeyReport {
-    /// Whether a timer or message of the key has failed, and waits for a retry.
+    /// Whether a timer, send or message of the key has failed, and waits for a retry.
     pub fn is_failing(&self) -> bool {
         self.waiting.iter().any(|work| work.last_error.is_some())
     }
@@ -36,12 +40,16 @@ impl KeyReport {
 pub enum EventKind {
     /// A call to the key.
     Call,
-    /// The key's timer.
+    /// One of the key's timers.
     Timer,
     /// A message of the consumed stream.
     Message,
     /// A message that the key has committed, and no stream has stored yet.
     Publish,
+    /// A send to the key.
+    Send,
+    /// A send from the key that has not reached its target's partition yet.
+    Outgoing,
     /// A kind that a later release has added.
     #[serde(other)]
     Other,
@@ -55,13 +63,16 @@ pub enum EventKind {
 pub struct WaitingWork {
     /// The queue.
     pub kind: EventKind,
-    /// A call's operation, or the start of a message's subject. A consumed message has one once it has failed.
+    /// An operation, a timer's name, or the start of a message's subject. A consumed message has one once it has
+    /// failed.
     pub name: Option<String>,
+    /// The start of the key at the other end of a send.
+    pub peer: Option<String>,
     /// A consumed message's position in its stream.
     pub sequence: Option<u64>,
     /// The length of the queue on the owner, including this item.
     pub count: u64,
-    /// The failed attempts of a timer or message on the current owner.
+    /// The failed attempts of a timer, send or message on the current owner.
     pub attempts: u32,
     /// The start of the last attempt's error.
     pub last_error: Option<String>,
@@ -72,7 +83,16 @@ pub struct WaitingWork {
 impl WaitingWork {
     /// Work that is due, and has not failed.
     pub(super) fn new(kind: EventKind, count: u64) -> Self {
-        Self { kind, name: None, sequence: None, count, attempts: 0, last_error: None, next_attempt: Duration::ZERO }
+        Self {
+            kind,
+            name: None,
+            peer: None,
+            sequence: None,
+            count,
+            attempts: 0,
+            last_error: None,
+            next_attempt: Duration::ZERO,
+        }
     }
 }
 
@@ -84,8 +104,10 @@ impl WaitingWork {
 pub struct TurnSummary {
     /// The turn's cause.
     pub kind: EventKind,
-    /// A call's operation.
+    /// The operation of a call or send, or a timer's name.
     pub name: Option<String>,
+    /// The start of a send's sender.
+    pub peer: Option<String>,
     /// A consumed message's position in its stream.
     pub sequence: Option<u64>,
     /// As [`Turn::attempt`](super::Turn::attempt).
@@ -96,4 +118,9 @@ pub struct TurnSummary {
     pub age: Duration,
     /// How long it has run, without the wait for its replicas.
     pub duration: Duration,
+}
+
+/// The report must fit in one message with the largest state.
+pub(super) fn shortened(name: &str) -> String {
+    format!("{name:.128}")
 }

@@ -10,10 +10,14 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 
-use super::backup::{self, CENSUS_OPERATION, EXPORT_OPERATION};
+use super::background_turns::{MESSAGE_OPERATION, SEND_OPERATION};
+use super::backup::records::IMPORT_OPERATION;
+use super::backup::{self, EXPORT_OPERATIONS, IMPORT_OPERATIONS};
 use super::data::ids::PORTABLE_IDS;
-use super::durability::{CommitRule, commit_wait};
-use super::executor::{MESSAGE_OPERATION, TurnExecutor, UncommittedOutcome};
+use super::data::sends::SENDS;
+use super::delivery::{self, DELIVER_OPERATION};
+use super::durability::{CommitRule, commit_wait, sync_problem};
+use super::executor::{TurnExecutor, UncommittedOutcome};
 use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
 use super::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::stats::StateStats;
@@ -53,6 +57,18 @@ pub(crate) struct StateService {
 impl StateService {
     pub(crate) fn stats(&self) -> StateStats {
         StateStats::collect(&self.executor.store, &self.executor.counters)
+    }
+
+    /// When the outcome of the operation may be shown. `None` for at once.
+    fn commit_rule_of(&self, grant: &Grant, operation: &str) -> Option<CommitRule> {
+        // Nobody sees their outcomes. A consumer waits for the position that follows a message instead.
+        if matches!(operation, MESSAGE_OPERATION | SEND_OPERATION) || !guard::holds(Guard::ReplyAfterCommit) {
+            return None;
+        }
+
+        // An import that continued after a power failure would otherwise lack some records.
+        let is_import = operation == IMPORT_OPERATION || IMPORT_OPERATIONS.contains(&operation);
+        Some(if is_import && sync_problem(grant).is_none() { CommitRule::Synced } else { self.executor.commit_rule })
     }
 }
 
@@ -95,14 +111,17 @@ impl Service for StateService {
 
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         let is_read = self.only_reads(&request.operation);
-
-        // Nobody sees the outcome of a message. Its consumer waits for the position that follows it instead.
-        let waits_for_commit = request.operation != MESSAGE_OPERATION && guard::holds(Guard::ReplyAfterCommit);
+        let mut commit_rule = self.commit_rule_of(grant, &request.operation);
 
         let consumer = self.consumer.get().map(Arc::as_ref);
         let is_among = |operations: &[&str]| request.form == Form::Native && operations.contains(&&*request.operation);
 
-        let executed = if is_among(&backup::OPERATIONS) {
+        let executed = if is_among(&[DELIVER_OPERATION]) {
+            delivery::accept(&self.executor, grant, &request).await.map(|(outcome, rule)| {
+                commit_rule = rule;
+                outcome
+            })
+        } else if is_among(&EXPORT_OPERATIONS) || is_among(&IMPORT_OPERATIONS) {
             backup::execute(&self.executor, grant, &request, consumer.is_some())
         } else if is_among(&queries::OPERATIONS) {
             queries::execute(&self.executor, consumer, grant, &request)
@@ -113,9 +132,8 @@ impl Service for StateService {
         };
 
         match executed {
-            Ok(UncommittedOutcome { outcome, .. }) if !waits_for_commit => (outcome, None),
             Ok(UncommittedOutcome { outcome, version }) => {
-                (outcome, commit_wait(grant, self.executor.commit_rule, version, is_read))
+                (outcome, commit_rule.and_then(|rule| commit_wait(grant, rule, version, is_read)))
             }
             Err(failure) => (Err(failure), None),
         }
@@ -138,7 +156,7 @@ impl Service for StateService {
     fn only_reads(&self, operation: &str) -> bool {
         let (operation, _headers) = split_headers(operation);
 
-        matches!(operation, CENSUS_OPERATION | EXPORT_OPERATION)
+        EXPORT_OPERATIONS.contains(&operation)
             || queries::OPERATIONS.contains(&operation)
             || self.executor.handler.is_read(operation)
     }
@@ -214,9 +232,9 @@ impl Service for StateService {
 }
 
 impl KeyQueueHooks for StateService {
-    /// An operator must be able to inspect a key whose handler hangs.
+    /// An operator must be able to inspect a key whose handler hangs. A delivery uses its key only as an address.
     fn skips_queue(&self, operation: &str) -> bool {
-        queries::OPERATIONS.contains(&operation)
+        queries::OPERATIONS.contains(&operation) || operation == DELIVER_OPERATION
     }
 
     fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool {
@@ -250,7 +268,7 @@ impl PlainHeaders for StateService {
 impl MembershipHooks for StateService {
     fn labels(&self) -> Vec<String> {
         let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)];
-        labels.extend([FULL_REPLIES, PORTABLE_IDS].map(str::to_owned));
+        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS].map(str::to_owned));
         labels.extend(self.settings_label.clone());
 
         labels
@@ -296,7 +314,7 @@ mod tests {
     }
 
     fn service(clock: &Arc<ManualClock>) -> Arc<StateService> {
-        let handler = TypedHandler { handler: Idle, operations: Vec::new(), reads: Vec::new() };
+        let handler = TypedHandler::new(Idle);
         let facts = NodeFacts {
             ring: RingName::new("ring").unwrap(),
             partitions: PartitionCount::DEFAULT,

@@ -1,5 +1,6 @@
 //! The statistics of a stateful node, for metrics, alerts and the web UI.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use serde::Serialize;
 use super::data::partition::PartitionState;
 use super::store::StateStore;
 use crate::health::Vitals;
-use crate::types::{PartitionId, Time};
+use crate::types::{PartitionId, SharedSort, Time};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
@@ -24,6 +25,8 @@ pub(super) struct Counters {
     pub(super) timer_failures: AtomicU64,
     pub(super) messages_published: AtomicU64,
     pub(super) publish_failures: AtomicU64,
+    pub(super) sends_handled: AtomicU64,
+    pub(super) send_failures: AtomicU64,
 }
 
 /// The state on one node. Unless a field says otherwise, it covers the partitions that the node owns, so the values of
@@ -33,6 +36,8 @@ pub(crate) struct StateStats {
     pub(crate) keys: u64,
     pub(crate) timers: u64,
     pub(crate) pending_messages: u64,
+    /// Outgoing and received.
+    pub(crate) pending_sends: u64,
     /// Recorded replies to request IDs of either kind.
     pub(crate) replies: u64,
     /// Including replicas.
@@ -51,6 +56,8 @@ pub(crate) struct StateStats {
     pub(crate) timer_failures: u64,
     pub(crate) messages_published: u64,
     pub(crate) publish_failures: u64,
+    pub(crate) sends_handled: u64,
+    pub(crate) send_failures: u64,
     #[serde(skip)]
     held_partitions: u64,
     #[serde(skip)]
@@ -70,11 +77,14 @@ impl StateStats {
             timer_failures: read(&counters.timer_failures),
             messages_published: read(&counters.messages_published),
             publish_failures: read(&counters.publish_failures),
+            sends_handled: read(&counters.sends_handled),
+            send_failures: read(&counters.send_failures),
             ..Self::default()
         };
 
         let now = store.clock.now();
         let mut stall = store.oldest_departed_stall();
+        let mut congestion = None;
 
         for (partition, slot) in store.slots() {
             let held = slot.lock();
@@ -89,11 +99,13 @@ impl StateStats {
             }
 
             stats.keys += data.keys().len() as u64;
-            stats.timers += data.timers.len() as u64;
+            stats.timers += data.timer_count() as u64;
+            stats.pending_sends += data.sends.len() as u64;
             stats.pending_messages += data.outbox().len() as u64;
             stats.replies += (data.replies.window(true).len() + data.replies.window(false).len()) as u64;
 
-            stall = stall.into_iter().chain(held.describe_stall()).min();
+            stall = stall.into_iter().chain(held.describe_stall(now)).min();
+            congestion = congestion.or_else(|| describe_congestion(partition, data, stats.quota_bytes));
 
             let used_bytes = data.usage().total_bytes();
             if used_bytes > stats.fullest_partition_bytes || stats.quota_pressure.is_none() {
@@ -104,7 +116,7 @@ impl StateStats {
             stats.fullest_partition_bytes = stats.fullest_partition_bytes.max(used_bytes);
         }
 
-        stats.stall = stall.map(|stall| stall.description).or_else(|| store.stream_problem());
+        stats.stall = stall.map(|stall| stall.description).or(congestion).or_else(|| store.stream_problem());
         stats
     }
 
@@ -131,4 +143,25 @@ fn describe_pressure(partition: PartitionId, data: &PartitionState, quota_bytes:
 
     let consequence = if drops_replies { ", and drops replies after a minute" } else { "" };
     Some(format!("partition {partition} uses {}{consequence}; {}", usage.describe(quota_bytes), usage.remedy()))
+}
+
+fn describe_congestion(partition: PartitionId, data: &PartitionState, quota_bytes: u64) -> Option<String> {
+    const NAMED_KEYS_MAX: usize = 3;
+
+    if !data.sends.usage().is_congested(quota_bytes) {
+        return None;
+    }
+
+    let mut counts = BTreeMap::<&str, u64>::new();
+    data.sends.keys().for_each(|key| *counts.entry(key).or_default() += 1);
+
+    let mut counts = Vec::from_iter(counts);
+    counts.shared_sort_by_key(|(_, count)| *count);
+    let busiest = counts.iter().rev().take(NAMED_KEYS_MAX).map(|(key, count)| format!("{count} of key '{key:.64}'"));
+
+    Some(format!(
+        "calls cannot send in partition {partition}, where {} sends are waiting ({})",
+        data.sends.len(),
+        Vec::from_iter(busiest).join(", ")
+    ))
 }

@@ -1,153 +1,39 @@
 //! The partitions of one node, owned or replicated. An owner's change is checked, applied and appended to the
 //! replication log under its partition's lock. Start at `StateStore::commit`.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
-use super::data::attempts::CallAttempts;
 use super::data::change::{FinishedTurn, PlannedChange};
-use super::data::frozen::FrozenPartition;
+use super::data::due::{AttemptQueue, DueKind, Stall};
 use super::data::partition::PartitionState;
-use super::data::rows::{self, MarkRow, MessageId, Row};
+use super::data::rows::{self, MessageId, Row};
+use super::data::sends::SendRow;
 use super::data::snapshot::SnapshotCursor;
-use super::data::timers::{Stall, TimerQueue};
+use super::held::HeldPartition;
 use super::turn::Update;
-use crate::consumer::StreamMessage;
 use crate::service::{BoxError, Grant, ReplicatedChange, ServiceError};
-use crate::types::{Clock, Epoch, ErrorCode, PartitionCount, PartitionId, Time, Version};
+use crate::types::{Clock, ErrorCode, PartitionCount, PartitionId, Time, Version};
 
 /// The replies to generated request IDs may take this fraction (1/n) of the quota, in addition to it.
 const GENERATED_REPLIES_DIVISOR: u64 = 4;
 /// Freeing more keys than this would stall the caller for milliseconds.
 const KEYS_FREED_INLINE_MAX: usize = 10_000;
-/// The number of exports that can read one partition at once, and how long the copy of one is kept without a request.
-const FROZEN_MAX: usize = 4;
-const FROZEN_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node reports a stall for this long after the partition has left, which gives the next owner time to report it.
 const STALL_OVERLAP: Duration = Duration::from_secs(20);
-
-/// The attempts of this owner to publish one message.
-#[derive(Default)]
-pub(super) struct PublishFailure {
-    pub(super) attempts: u32,
-    pub(super) last_error: String,
-    /// Whether any attempt has got as far as sending it.
-    pub(super) was_sent: bool,
-}
-
-/// Identifies one attempt to handle a stream message.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct MessageTicket {
-    pub(super) epoch: Epoch,
-    pub(super) sequence: u64,
-    pub(super) attempt: u32,
-}
-
-/// One partition on this node.
-#[derive(Default)]
-pub(super) struct HeldPartition {
-    pub(super) data: PartitionState,
-    /// The grant under which changes may be appended.
-    pub(super) grant: Option<Grant>,
-    /// Cancelled when the release of that grant begins.
-    pub(super) releasing: CancellationToken,
-    /// The messages that the owner has failed to publish.
-    pub(super) failed_messages: BTreeMap<MessageId, PublishFailure>,
-    /// When they are retried.
-    pub(super) publish_retry_at: Time,
-    pub(super) attempts: CallAttempts,
-    /// The stream messages that wait for their turns, or are in them.
-    pub(super) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
-    /// The copies that exports are reading, each with the time of its last use.
-    frozen: Vec<(Arc<FrozenPartition>, Time)>,
-    /// How often the data has been dropped, which invalidates a snapshot in progress.
-    resets: u64,
-}
-
-impl HeldPartition {
-    /// The grant, if timers may fire and messages be published. Until a partition has started, its previous owner can
-    /// resume with the state that it handed off.
-    pub(super) fn active_grant(&self) -> Option<&Grant> {
-        self.grant.as_ref().filter(|grant| grant.has_started() && grant.is_current() && !self.releasing.is_cancelled())
-    }
-
-    /// The ID of the first ring in the series of exports and imports that has led to this one.
-    pub(super) fn origin_id(&self, grant: &Grant) -> Uuid {
-        self.data.applied.origin.as_ref().map_or(grant.token.ring, |origin| origin.id)
-    }
-
-    /// The keys whose next message has failed and still waits, oldest message first.
-    pub(super) fn publish_failures(&self) -> impl Iterator<Item = (&str, &PublishFailure)> {
-        self.failed_messages.iter().filter_map(|(id, failure)| Some((&*self.data.outbox().get(id)?.key, failure)))
-    }
-
-    /// Describes a message or else a timer that keeps failing.
-    pub(super) fn describe_stall(&self) -> Option<Stall> {
-        let Some((key, failure)) = self.publish_failures().next() else { return self.data.timers.describe_failure() };
-
-        let description = format!("a message of key '{key:.64}' is not published: {}", failure.last_error);
-        Some(Stall { due_at: Time::ZERO, description })
-    }
-
-    /// `None` if the message has taken effect already.
-    pub(super) fn mark_for(&self, message: &StreamMessage) -> Option<MarkRow> {
-        self.data.applied.mark_for(&message.key, message.sequence, message.timestamp_nanos)
-    }
-
-    pub(super) fn dead_letter_mark(&self, message: &StreamMessage) -> Option<MarkRow> {
-        self.data.applied.dead_letter_mark(&message.key, message.sequence, message.timestamp_nanos)
-    }
-
-    pub(super) fn offered_message(&self, ticket: MessageTicket) -> Result<&Arc<StreamMessage>, ServiceError> {
-        let ended =
-            || ServiceError::new(ErrorCode::Unavailable, "not executed: the attempt for this message has ended");
-        self.offered.get(&ticket).ok_or_else(ended)
-    }
-
-    /// The data as it was at `version`, if that is the current version or an export is reading it.
-    pub(super) fn frozen_at(&mut self, version: Version, now: Time) -> Option<Arc<FrozenPartition>> {
-        if let Some((frozen, last_used)) = self.frozen.iter_mut().find(|(frozen, _)| frozen.version == version) {
-            *last_used = now;
-            return Some(Arc::clone(frozen));
-        }
-
-        if version != self.data.version() {
-            return None;
-        }
-
-        if self.frozen.len() == FROZEN_MAX {
-            self.frozen.remove(0);
-        }
-
-        let frozen = Arc::new(FrozenPartition::of(&self.data));
-        self.frozen.push((Arc::clone(&frozen), now));
-
-        Some(frozen)
-    }
-
-    pub(super) fn drop_frozen(&mut self, version: Version) {
-        self.frozen.retain(|(frozen, _)| frozen.version != version);
-    }
-
-    fn next_version(&self, grant: &Grant) -> Version {
-        let last = self.data.version();
-        if last.epoch == grant.epoch() { last.next() } else { Version::first_of(grant.epoch()) }
-    }
-}
 
 #[derive(Default)]
 pub(super) struct StateSlot {
     held: Mutex<HeldPartition>,
     /// Notified when there may be new messages to publish.
     pub(super) has_messages: Notify,
+    /// Notified when there may be new sends to deliver.
+    pub(super) has_sends: Notify,
     /// Shared by the publisher from when it sends a message until it has deleted that message.
     pub(super) publishing: RwLock<()>,
 }
@@ -158,14 +44,14 @@ impl StateSlot {
     }
 }
 
-/// The earliest time at which any partition may have a timer to fire for the first time.
-pub(super) struct TimerAlarm {
+/// The earliest time at which any partition may have work of one kind to attempt for the first time.
+pub(super) struct DueAlarm {
     at_nanos: AtomicU64,
     /// Notified when the time is brought forward.
     pub(super) changed: Notify,
 }
 
-impl TimerAlarm {
+impl DueAlarm {
     pub(super) fn time(&self) -> Time {
         Time::from_nanos(self.at_nanos.load(Ordering::SeqCst))
     }
@@ -176,7 +62,7 @@ impl TimerAlarm {
         }
     }
 
-    /// Call this before looking at the partitions, so that a timer that is set meanwhile is not missed.
+    /// Call this before looking at the partitions, so that work that is added meanwhile is not missed.
     pub(super) fn reset(&self) {
         self.at_nanos.store(u64::MAX, Ordering::SeqCst);
     }
@@ -190,7 +76,8 @@ pub(super) struct StateStore {
     quota_bytes: AtomicU64,
     /// A change must fit in one message.
     pub(super) change_max_bytes: usize,
-    pub(super) alarm: TimerAlarm,
+    /// By `DueKind`.
+    alarms: [DueAlarm; 2],
     /// Why a stream that turns publish to is unfit for that.
     stream_problem: Mutex<Option<String>>,
     /// The stalls of partitions that have left, each with the time until which it is reported.
@@ -210,7 +97,7 @@ impl StateStore {
             clock,
             quota_bytes: AtomicU64::new(quota_bytes),
             change_max_bytes,
-            alarm: TimerAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() },
+            alarms: DueKind::ALL.map(|_| DueAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() }),
             stream_problem: Mutex::default(),
             departed_stalls: Mutex::default(),
         }
@@ -223,6 +110,10 @@ impl StateStore {
     /// The ring calls a service only with its own partitions, whose number the node has checked.
     pub(super) fn slot(&self, partition: PartitionId) -> &StateSlot {
         &self.slots[partition.index()]
+    }
+
+    pub(super) fn alarm(&self, kind: DueKind) -> &DueAlarm {
+        &self.alarms[kind as usize]
     }
 
     pub(super) fn quota_bytes(&self) -> u64 {
@@ -262,29 +153,24 @@ impl StateStore {
         drop(held);
 
         slot.has_messages.notify_one();
-        self.alarm.bring_forward(self.clock.now());
+        slot.has_sends.notify_one();
+        self.alarms.iter().for_each(|alarm| alarm.bring_forward(self.clock.now()));
     }
 
     /// Keeps the data, but allows no further change by this node.
     pub(super) fn release(&self, partition: PartitionId) {
         let mut held = self.slot(partition).lock();
 
-        if let Some(stall) = held.describe_stall() {
+        if let Some(stall) = held.describe_stall(self.clock.now()) {
             self.departed_stalls().push((stall, self.clock.now() + STALL_OVERLAP));
         }
 
-        held.grant = None;
-        held.failed_messages.clear();
-        held.attempts = CallAttempts::default();
-        held.data.timers.reset();
+        held.release();
     }
 
     /// Drops the data and ends ownership.
     pub(super) fn clear(&self, partition: PartitionId) {
-        let mut held = self.slot(partition).lock();
-        let empty = HeldPartition { resets: held.resets + 1, ..HeldPartition::default() };
-        let dropped = std::mem::replace(&mut *held, empty);
-        drop(held);
+        let dropped = self.slot(partition).lock().reset(PartitionState::default());
 
         if dropped.data.keys().len() > KEYS_FREED_INLINE_MAX
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
@@ -322,7 +208,6 @@ impl StateStore {
         grant: &Grant,
         turn: FinishedTurn,
     ) -> Result<Version, ServiceError> {
-        let has_messages = !turn.effects.messages.is_empty();
         let large_state = self.newly_large_state(&turn, &held.data);
 
         let change = PlannedChange::of(turn, &held.data, held.next_version(grant));
@@ -331,21 +216,14 @@ impl StateStore {
         }
 
         let body = self.encode(&change.rows)?;
+        self.check_size("the key's state and timers", change.timed_key_bytes())?;
+        change.check_limits(grant.partition, &held.data, self.quota_bytes())?;
+
         let excess_bytes = change.excess_bytes(&held.data, self.quota_bytes());
         self.free_replies(&mut held.data, excess_bytes);
         change.check_quota(grant.partition, &held.data, self.quota_bytes())?;
 
-        let version = self.append(&mut held, grant, change.rows, body);
-        let next_timer_at = held.data.timers.next_attempt_at(TimerQueue::FirstAttempts);
-        drop(held);
-
-        if let Some(time) = next_timer_at {
-            self.alarm.bring_forward(time);
-        }
-
-        if has_messages {
-            self.slot(grant.partition).has_messages.notify_one();
-        }
+        let version = self.append(held, grant, change.rows, body);
 
         if let Some((key, bytes)) = large_state {
             let limit_bytes = self.change_max_bytes;
@@ -384,35 +262,76 @@ impl StateStore {
     /// Like `commit`, for rows that need no room in the quota.
     pub(super) fn commit_rows(&self, grant: &Grant, rows: Vec<Row>) -> Result<Version, ServiceError> {
         let body = self.encode(&rows)?;
-        let mut held = self.owned(grant)?;
 
-        Ok(self.append(&mut held, grant, rows, body))
+        Ok(self.append(self.owned(grant)?, grant, rows, body))
+    }
+
+    /// Like `commit_rows`, with the partition from `owned`. The rows of a delivery can be a few bytes larger than those
+    /// of its turn, so the caller is responsible for their size.
+    pub(super) fn commit_rows_to(
+        &self,
+        held: MutexGuard<'_, HeldPartition>,
+        grant: &Grant,
+        rows: Vec<Row>,
+    ) -> Result<Version, ServiceError> {
+        let body = rows::encode(&rows).map_err(ServiceError::internal)?;
+
+        Ok(self.append(held, grant, rows, body))
     }
 
     fn encode(&self, change: &[Row]) -> Result<Bytes, ServiceError> {
         let body = rows::encode(change).map_err(ServiceError::internal)?;
-
-        if body.len() > self.change_max_bytes {
-            let message = format!(
-                "nothing was changed: the turn's state, reply and messages have {} bytes together, over the limit of \
-                 {} bytes",
-                body.len(),
-                self.change_max_bytes
-            );
-
-            return Err(ServiceError::new(ErrorCode::TooLarge, message));
-        }
+        self.check_size("the turn's state, reply, sends and messages", body.len())?;
 
         Ok(body)
     }
 
-    fn append(&self, held: &mut HeldPartition, grant: &Grant, change: Vec<Row>, body: Bytes) -> Version {
+    /// Fails unless `parts` of this size fit in one change.
+    pub(super) fn check_size(&self, parts: &str, bytes: usize) -> Result<(), ServiceError> {
+        let limit = self.change_max_bytes;
+        if bytes <= limit {
+            return Ok(());
+        }
+
+        let message =
+            format!("nothing was changed: {parts} have {bytes} bytes together, over the limit of {limit} bytes");
+        Err(ServiceError::new(ErrorCode::TooLarge, message))
+    }
+
+    /// Also wakes the tasks for which the change has work.
+    fn append(&self, mut held: MutexGuard<'_, HeldPartition>, grant: &Grant, change: Vec<Row>, body: Bytes) -> Version {
+        let mut has_messages = false;
+        let mut has_sends = false;
+
+        for row in &change {
+            match row {
+                Row::Message { message: Some(_), .. } => has_messages = true,
+                Row::Send(SendRow::Outgoing { target, .. }) => has_sends |= held.new_targets.insert(*target),
+                _ => {}
+            }
+        }
+
         let version = held.next_version(grant);
         let made = self.clock.now();
         held.data.apply(change, version, made, self.generated_replies_max_bytes());
 
         if let Some(log) = grant.log() {
             log.append(ReplicatedChange { version, made, body });
+        }
+
+        let due_times = DueKind::ALL.map(|kind| held.data.due(kind).next_attempt_at(AttemptQueue::FirstAttempts));
+        drop(held);
+
+        for (alarm, time) in self.alarms.iter().zip(due_times) {
+            time.into_iter().for_each(|time| alarm.bring_forward(time));
+        }
+
+        if has_messages {
+            self.slot(grant.partition).has_messages.notify_one();
+        }
+
+        if has_sends {
+            self.slot(grant.partition).has_sends.notify_one();
         }
 
         version
@@ -454,7 +373,7 @@ impl StateStore {
             return Err(format!("partition {} changed owner while it was being restored", grant.partition).into());
         }
 
-        *held = HeldPartition { data, resets: resets + 1, ..HeldPartition::default() };
+        held.reset(data);
         Ok(())
     }
 
@@ -482,16 +401,12 @@ impl StateStore {
         })
     }
 
-    /// Drops the replies and stalls whose retention has ended, and the copies of abandoned exports.
+    /// Drops the replies and stalls whose retention has ended, and the copies and holds of abandoned exports.
     pub(super) fn expire(&self) {
         self.departed_stalls().retain(|(_, until)| self.clock.now() < *until);
 
         for slot in &self.slots {
-            let now = self.clock.now();
-            let mut held = slot.lock();
-
-            held.data.replies.expire(now);
-            held.frozen.retain(|(_, last_used)| now.since(*last_used) < FROZEN_IDLE_TIMEOUT);
+            slot.lock().expire(self.clock.now());
         }
     }
 }

@@ -1,17 +1,20 @@
 //! One turn of a key: the state that a handler reads, and the effects that it asks for.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::data::rows::{MessageId, OutgoingMessage};
+use super::data::sends::KeySend;
+use super::handler::{TurnEvent, TurnInput};
 use crate::service::ServiceError;
 use crate::types::RequestId;
 
-/// The effect of a turn on a key's state or timer.
+/// The effect of a turn on a key's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Update<T> {
     #[default]
@@ -20,23 +23,52 @@ pub(crate) enum Update<T> {
     Clear,
 }
 
+/// Sets or cancels one timer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TimerUpdate {
+    pub(crate) name: Option<Arc<str>>,
+    /// From the end of the turn. `None` cancels the timer.
+    pub(crate) delay: Option<Duration>,
+    /// The ID of the timer's turn, if it must not depend on this ring.
+    pub(crate) id: Option<RequestId>,
+}
+
+impl TimerUpdate {
+    pub(crate) fn new(name: Option<&str>, delay: Option<Duration>) -> Self {
+        Self { name: name.map(Arc::from), delay, id: None }
+    }
+}
+
+/// A send as a handler has requested it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RequestedSend {
+    pub(crate) key: String,
+    pub(crate) operation: String,
+    pub(crate) body: Bytes,
+}
+
 /// Everything that commits with a turn's reply.
 #[derive(Debug, Default)]
 pub(crate) struct TurnEffects {
     /// As JSON.
     pub(crate) state: Update<Arc<str>>,
-    /// The delay from the end of the turn.
-    pub(crate) timer: Update<Duration>,
-    /// The ID of the new timer's turn, if it must not depend on this ring.
-    pub(crate) timer_id: Option<RequestId>,
+    /// Takes effect before `timers`.
+    pub(crate) cancels_named_timers: bool,
+    /// They take effect in order.
+    pub(crate) timers: Vec<TimerUpdate>,
     pub(crate) messages: Vec<OutgoingMessage>,
     /// Drops the key's earlier messages that are still unpublished. Only an operator does this.
     pub(crate) discards_messages: bool,
     /// Drops one unpublished message. Only an operator does this.
     pub(crate) skipped_message: Option<MessageId>,
+    pub(crate) sends: Vec<RequestedSend>,
+    /// The received send that the turn has handled, or that an operator skips.
+    pub(crate) finished_send: Option<(MessageId, Arc<KeySend>)>,
+    /// Drops the key's waiting sends. Only an operator does this.
+    pub(crate) discards_sends: bool,
 }
 
-/// The state of one key during a call or a timer.
+/// The state of one key during a call, timer, send or stream message.
 ///
 /// The changes take effect together when the handler returns `Ok`, and not at all otherwise. See the
 /// [module's example](crate::state).
@@ -48,21 +80,35 @@ pub struct Turn<S> {
     state: Option<S>,
     is_state_changed: bool,
     timer: Option<Duration>,
+    named_timers: BTreeMap<String, Duration>,
+    timer_name: Option<Arc<str>>,
+    sender: Option<Arc<str>>,
     effects: TurnEffects,
 }
 
 impl<S> Turn<S> {
-    pub(super) fn new(key: Arc<str>, id: RequestId, attempt: u32, state: Option<S>, timer: Option<Duration>) -> Self {
-        Self { key, id, attempt, state, is_state_changed: false, timer, effects: TurnEffects::default() }
+    /// `state` is the decoded state of `input`.
+    pub(super) fn begin(input: TurnInput, state: Option<S>) -> (Self, TurnEvent) {
+        let TurnInput { key, id, attempt, timer, named_timers, event, .. } = input;
+        let (timer_name, sender) = match &event {
+            TurnEvent::Timer(name) => (name.clone(), None),
+            TurnEvent::Send(send, _) => (None, Some(Arc::clone(&send.from))),
+            TurnEvent::Call(..) | TurnEvent::Message(_) => (None, None),
+        };
+
+        let effects = TurnEffects::default();
+        let is_state_changed = false;
+
+        (Self { key, id, attempt, state, is_state_changed, timer, named_timers, timer_name, sender, effects }, event)
     }
 
-    /// The key that the call or timer is for.
+    /// The key that the event is for.
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// Identifies the event. It is the same if the handler runs again for a timer, or for a call with a request ID, so
-    /// it can serve as the idempotency key of an external effect.
+    /// Identifies the event. It is the same if the handler runs again for a timer, a send, or a call with a request ID,
+    /// so it can serve as the idempotency key of an external effect.
     pub fn id(&self) -> RequestId {
         self.id
     }
@@ -92,29 +138,87 @@ impl<S> Turn<S> {
         self.state = Some(state);
     }
 
-    /// Deletes the state. A timer stays, unless it is [cancelled](Self::cancel_timer).
+    /// Deletes the state. Timers stay, unless they are [cancelled](Self::cancel_timer).
     pub fn delete(&mut self) {
         self.is_state_changed = true;
         self.state = None;
     }
 
-    /// The time until the key's timer fires, which is zero if it is overdue. `None` if there is no timer, as in the
-    /// timer's own turn.
+    /// The time until the key's unnamed timer fires, which is zero if it is overdue. `None` if there is none, as in
+    /// that timer's own turn.
     pub fn timer(&self) -> Option<Duration> {
         self.timer
     }
 
     /// Calls [`StateHandler::timer`](super::StateHandler::timer) for this key once, after `delay` of up to ten years.
-    /// A key has one timer, so this replaces any other.
+    /// This replaces the key's one unnamed timer. For several, use [`Turn::set_named_timer`].
     pub fn set_timer(&mut self, delay: Duration) {
         self.timer = Some(delay);
-        self.effects.timer = Update::Set(delay);
+        self.update_timer(None, Some(delay));
     }
 
-    /// Cancels the key's timer, if it has one.
+    /// Cancels the key's unnamed timer, if it has one.
     pub fn cancel_timer(&mut self) {
         self.timer = None;
-        self.effects.timer = Update::Clear;
+        self.update_timer(None, None);
+    }
+
+    /// The key's named timers, with the time until each fires. A timer is not listed in its own turn.
+    pub fn named_timers(&self) -> &BTreeMap<String, Duration> {
+        &self.named_timers
+    }
+
+    /// In the turn of a named timer, its name.
+    pub fn timer_name(&self) -> Option<&str> {
+        self.timer_name.as_deref()
+    }
+
+    /// Like [`Turn::set_timer`], but replaces only the timer of this name. All timers of a key fire in the order of
+    /// their deadlines. The turn fails unless the name has 1 to 128 bytes, and the key at most 64 named timers.
+    pub fn set_named_timer(&mut self, name: &str, delay: Duration) {
+        self.named_timers.insert(name.to_owned(), delay);
+        self.update_timer(Some(name), Some(delay));
+    }
+
+    /// Cancels the timer of this name, if the key has one.
+    pub fn cancel_named_timer(&mut self, name: &str) {
+        self.named_timers.remove(name);
+        self.update_timer(Some(name), None);
+    }
+
+    /// Cancels all of the key's named timers.
+    pub fn cancel_named_timers(&mut self) {
+        self.named_timers.clear();
+        self.effects.timers.retain(|update| update.name.is_none());
+        self.effects.cancels_named_timers = true;
+    }
+
+    fn update_timer(&mut self, name: Option<&str>, delay: Option<Duration>) {
+        self.effects.timers.retain(|update| update.name.as_deref() != name);
+        self.effects.timers.push(TimerUpdate::new(name, delay));
+    }
+
+    /// Passes `operation` and `body` to [`StateHandler::call`](super::StateHandler::call) for `key`, after this turn has
+    /// committed. The send takes effect exactly once, and in order with the others from this key to that one. Its reply
+    /// is discarded. After any error it is retried, and delays the later sends to its key.
+    ///
+    /// This turn fails if the key is invalid, the operation is a read or is not [listed](super::Stateful::internal), or
+    /// there are more than 2,048 sends. It fails with `overloaded` while too many sends wait in this key's partition.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn transfer(turn: &mut nats_ring::state::Turn<i64>) {
+    /// *turn.state_or_default() -= 5;
+    /// turn.send("bob", "credit", "5");
+    /// # }
+    /// ```
+    pub fn send(&mut self, key: impl Into<String>, operation: impl Into<String>, body: impl Into<Bytes>) {
+        self.effects.sends.push(RequestedSend { key: key.into(), operation: operation.into(), body: body.into() });
+    }
+
+    /// In the turn of a [send](Turn::send), the key that sent it.
+    pub fn sender(&self) -> Option<&str> {
+        self.sender.as_deref()
     }
 
     /// Publishes a message to a JetStream stream after the turn has committed. The messages of a key keep their order.

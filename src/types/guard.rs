@@ -383,6 +383,46 @@ guards! {
     ///
     /// Without it: the messages of those turns are stored, and take effect, twice.
     PortableIds = "portable-ids",
+    /// A partition delivers its sends to another in order (`state::courier`).
+    ///
+    /// Without it: the target's mark passes a send that it never received.
+    SendsInOrder = "sends-in-order",
+    /// A send is delivered only once its turn is replicated and synced (`state::courier`).
+    ///
+    /// Without it: a send takes effect although its turn was lost.
+    SendAfterSync = "send-after-sync",
+    /// A partition accepts only the sends above its mark for their source (`state::delivery`).
+    ///
+    /// Without it: a repeated delivery takes effect twice.
+    SendMarks = "send-marks",
+    /// A delivery is acknowledged only once it is replicated and synced (`state::delivery`).
+    ///
+    /// Without it: the source deletes a send that the target then loses.
+    AckAfterSync = "ack-after-sync",
+    /// A repeated delivery also waits until the first one is replicated and synced (`state::delivery`).
+    ///
+    /// Without it: the source deletes a send that the target then loses.
+    RepeatAckAfterSync = "repeat-ack-after-sync",
+    /// The turn of a send may send when calls no longer may (`state::data::send_limits`).
+    ///
+    /// Without it: a refund waits for room that only its own turn can make.
+    RoomForReplies = "room-for-replies",
+    /// A partition that an export holds accepts no sends (`state::delivery`).
+    ///
+    /// Without it: a busy ring cannot be exported.
+    ExportHolds = "export-holds",
+    /// An export confirms that no partition accepted a send while they were being frozen (`state::backup::cut`).
+    ///
+    /// Without it: a lost hold makes the file lose or repeat a send.
+    ExportConfirms = "export-confirms",
+    /// An importing partition passes, accepts and runs no sends, and fires no timers (`state::data::partition`).
+    ///
+    /// Without it: a send creates a key before its state is imported.
+    ImportPauses = "import-pauses",
+    /// A partition ignores a file with sends once it has imported that file (`state::backup::import`).
+    ///
+    /// Without it: a repeated import repeats the sends.
+    ImportOnce = "import-once",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

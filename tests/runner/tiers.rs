@@ -26,6 +26,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::examples::an_unreadable_",
     "processes::workers::stateful::examples::counts_survive_",
     "processes::workers::stateful::failing_handlers::",
+    "processes::workers::stateful::sends::the_guides_",
     "processes::workers::stateful::wallet::",
     "processes::workers::streams::status::a_lag_that_may_",
     // These need an optimised library or jemalloc.

@@ -35,6 +35,8 @@ enum Shown {
     ByCopies,
     /// A seed of the stateful service's simulation: see its `CAUGHT`.
     ByState,
+    /// A seed of the simulation of sends: see its `CAUGHT`.
+    BySends,
     /// A seed of the stream consumers' simulation: see its `CAUGHT`.
     ByStreams,
     /// A server unit test, which explains why a whole ring never reaches the case.
@@ -43,7 +45,7 @@ enum Shown {
     ByTest,
 }
 
-use Shown::{By, ByCopies, ByMachine, ByServer, ByState, ByStreams, ByTest, With};
+use Shown::{By, ByCopies, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, With};
 
 /// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
@@ -51,6 +53,8 @@ const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.r
 const COPIES: &str = include_str!("../../src/replica/tests/guards.rs");
 /// Source of the stateful service's guard tests.
 const STATE: &str = concat!(include_str!("state/mod.rs"), include_str!("state/restore.rs"));
+/// Source of the guard tests of sends.
+const SENDS: &str = include_str!("sends/mod.rs");
 /// Source of the stream consumers' guard tests.
 const STREAMS: &str = include_str!("streams/mod.rs");
 /// Source of the server's unit tests.
@@ -143,6 +147,16 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::FetchExceptions, ByStreams),
     (Guard::LetterHeld, ByStreams),
     (Guard::PortableIds, ByState),
+    (Guard::SendsInOrder, BySends),
+    (Guard::SendAfterSync, BySends),
+    (Guard::SendMarks, BySends),
+    (Guard::AckAfterSync, BySends),
+    (Guard::RepeatAckAfterSync, BySends),
+    (Guard::RoomForReplies, BySends),
+    (Guard::ExportHolds, BySends),
+    (Guard::ExportConfirms, BySends),
+    (Guard::ImportPauses, BySends),
+    (Guard::ImportOnce, BySends),
 ];
 
 /// A seed that fails without the guards and passes with them.
@@ -230,7 +244,7 @@ fn without_any_one_guard_a_seed_breaks() {
             let (others, seed): (&[Guard], u64) = match *shown {
                 By(seed) => (&[], seed),
                 With(others, seed) => (others, seed),
-                ByMachine | ByCopies | ByServer | ByState | ByStreams | ByTest => continue,
+                ByMachine | ByCopies | ByServer | ByState | BySends | ByStreams | ByTest => continue,
             };
 
             match shows_with(*guard, others, seed) {
@@ -270,6 +284,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             ByMachine => in_world(*guard, MACHINES, "ring model"),
             ByCopies => in_world(*guard, COPIES, "replica model"),
             ByState => in_world(*guard, STATE, "stateful ring"),
+            BySends => in_world(*guard, SENDS, "sends"),
             ByStreams => in_world(*guard, STREAMS, "stream consumers"),
             ByServer => {
                 assert!(SERVERS.contains(&format!("without(&[Guard::{guard:?}])")), "{}", guard.name());
@@ -287,7 +302,7 @@ fn in_world(guard: Guard, source: &str, world: &str) -> String {
     format!("| {world}, seed ")
 }
 
-fn asked() -> Vec<Vec<Guard>> {
+pub(crate) fn asked() -> Vec<Vec<Guard>> {
     let asked = std::env::var("SIM_GUARDS").unwrap_or_default();
     if asked == "all" {
         return Guard::ALL.iter().map(|guard| vec![*guard]).collect();

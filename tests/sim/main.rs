@@ -38,6 +38,7 @@ mod regressions;
 mod run;
 mod schedule;
 mod seeds;
+mod sends;
 mod service;
 mod state;
 mod streams;

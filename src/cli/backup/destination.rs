@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
+use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::cli::common::exit::{CliError, Code};
+
+pub(super) const TEMPORARY_FILE: &str = "a temporary file in TMPDIR";
 
 /// A temporary file beside the file that it will replace. Dropping it deletes it.
 struct Replacement {
@@ -155,8 +157,51 @@ impl ExportFile {
         self.append(Cursor::new(lines)).await
     }
 
+    /// Begins a part of the export that can be taken back. For a pipe, it waits in a temporary file.
+    pub(super) fn draft(&self) -> Result<Draft<'_>, CliError> {
+        let name = if self.is_regular_file() { &self.name } else { TEMPORARY_FILE };
+
+        let open = || {
+            let mut file = self.replacement.as_ref().map_or_else(tempfile::tempfile, |own| own.file.try_clone())?;
+            let lines = Self::new(name.to_owned(), file.try_clone()?, None);
+
+            Ok(Draft { destination: self, lines, start: file.stream_position()?, file })
+        };
+
+        open().map_err(|error| write_failure(name, &error))
+    }
+
     pub(super) fn finish(self) -> Result<(), CliError> {
         self.replacement.map_or(Ok(()), Replacement::commit).map_err(|error| write_failure(&self.name, &error))
+    }
+}
+
+pub(super) struct Draft<'a> {
+    destination: &'a ExportFile,
+    pub(super) lines: ExportFile,
+    /// Shares its offset with `lines`.
+    file: File,
+    start: u64,
+}
+
+impl Draft<'_> {
+    /// Takes back all lines. No append may be in progress.
+    pub(super) fn discard(mut self) -> Result<(), CliError> {
+        self.rewind()?;
+        self.file.set_len(self.start).map_err(|error| write_failure(&self.lines.name, &error))
+    }
+
+    pub(super) async fn keep(mut self) -> Result<(), CliError> {
+        if self.destination.is_regular_file() {
+            return Ok(());
+        }
+
+        self.rewind()?;
+        self.destination.append(self.file).await
+    }
+
+    fn rewind(&mut self) -> Result<(), CliError> {
+        self.file.seek(SeekFrom::Start(self.start)).map(drop).map_err(|error| write_failure(&self.lines.name, &error))
     }
 }
 

@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use clap::Args;
 use serde::Serialize;
-use tokio::sync::mpsc;
 
-use super::batches::{Batch, ImportFile};
+use super::batches::{Batch, CheckedFile, ImportFile};
 use super::cache_target::CacheTarget;
 use super::connection::RingConnection;
 use super::format::framing::RingKind;
@@ -86,11 +85,12 @@ pub(in crate::cli) async fn run(args: ImportArgs) -> CommandResult {
     let import = async {
         match connection.kind {
             RingKind::Cache => {
-                import(CacheTarget::open(&connection, args.overwrite), file, &prefix, &connection, &report).await
+                let open = async |_| CacheTarget::open(&connection, args.overwrite).await;
+                import(open, file, &prefix, &connection, &report).await
             }
             RingKind::State => {
-                import(StateTarget::open(&connection, &prefix, args.overwrite), file, &prefix, &connection, &report)
-                    .await
+                let open = async |checked| StateTarget::open(&connection, checked, &prefix, args.overwrite).await;
+                import(open, file, &prefix, &connection, &report).await
             }
         }
     };
@@ -135,7 +135,7 @@ fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
 }
 
 async fn import<T: Target>(
-    target: impl Future<Output = Result<T, CliError>>,
+    open: impl AsyncFnOnce(CheckedFile<T::Record>) -> Result<T, CliError>,
     file: ImportFile,
     prefix: &str,
     connection: &RingConnection,
@@ -143,15 +143,14 @@ async fn import<T: Target>(
 ) -> Result<(), CliError> {
     let pacing = &connection.pacing;
 
-    // The file is checked while the target is opened.
-    let mut batches = file.read_batches(prefix.to_owned(), connection.max_value_bytes, Arc::clone(pacing));
-    let mut target = target.await?;
+    let (checked, mut batches) = file.read_batches(prefix.to_owned(), connection.max_value_bytes, Arc::clone(pacing));
+    let checked = from_reader(checked.await.ok())?;
+    let keyless_records = checked.keyless.len() as u64;
 
-    let keyless = next_batch(&mut batches).await?.unwrap_or_default();
-    target.begin(&keyless).await?;
-    report.imported.set(keyless.len() as u64);
+    let mut target = open(checked).await?;
+    report.imported.set(keyless_records);
 
-    while let Some(batch) = next_batch(&mut batches).await? {
+    while let Some(batch) = from_reader(batches.recv().await)? {
         store_batch(&mut target, batch, pacing, report).await?;
     }
 
@@ -159,8 +158,8 @@ async fn import<T: Target>(
     Ok(())
 }
 
-async fn next_batch<B>(batches: &mut mpsc::Receiver<Result<Option<B>, String>>) -> Result<Option<B>, CliError> {
-    let read = batches.recv().await.ok_or_else(|| CliError::new(Code::Internal, "the file's reader has failed"))?;
+fn from_reader<T>(received: Option<Result<T, String>>) -> Result<T, CliError> {
+    let read = received.ok_or_else(|| CliError::new(Code::Internal, "the file's reader has failed"))?;
     read.map_err(|problem| CliError::new(Code::Usage, problem))
 }
 

@@ -16,11 +16,6 @@ pub(super) enum Outcome {
 pub(super) trait Target {
     type Record: Record;
 
-    /// Stores the records that concern all keys, before any other.
-    async fn begin(&mut self, _keyless: &[NumberedRecord<Self::Record>]) -> Result<(), CliError> {
-        Ok(())
-    }
-
     /// Makes one attempt to store records of distinct keys, and returns their results in order.
     async fn store(
         &mut self,

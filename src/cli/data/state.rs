@@ -36,13 +36,13 @@ enum StateCommand {
     List(ListArgs),
     /// Print a key's state, its last turns and the work that waits for it
     Get(GetStateArgs),
-    /// Replace a key's state between two turns, and keep its timer
+    /// Replace a key's state between two turns, and keep its timers
     Set(SetStateArgs),
-    /// Delete a key's state and timer
+    /// Delete a key's state and timers
     Delete(DeleteArgs),
-    /// Discard the message of a key that no stream accepts, and keep the key's state. After a timeout, a stream may
-    /// have it already
-    Skip(KeyArgs),
+    /// Discard a key's message that no stream accepts, or else its failing send, and keep its state. After a timeout, a
+    /// stream may have the message already
+    Skip(SkipArgs),
 }
 
 #[derive(Args)]
@@ -50,7 +50,7 @@ struct ListArgs {
     /// Select keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Select keys with a timer or message that has failed and waits for a retry
+    /// Select keys with a timer, send or message that has failed and waits for a retry
     #[arg(long)]
     failing: bool,
     /// Maximum number of keys [default: all]
@@ -95,13 +95,23 @@ struct DeleteArgs {
     purge: bool,
 }
 
+#[derive(Args)]
+struct SkipArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    /// Instead discard all of the key's waiting sends, received and outgoing, whether they have failed or not
+    #[arg(long)]
+    all_sends: bool,
+}
+
 pub(in crate::cli) async fn run(args: StateArgs) -> CommandResult {
     match args.command {
         StateCommand::List(args) => list(args).await,
         StateCommand::Get(args) => get(args).await,
         StateCommand::Set(args) => set(args).await,
         StateCommand::Delete(args) => delete(args).await,
-        StateCommand::Skip(args) => skip(args).await,
+        StateCommand::Skip(SkipArgs { target, all_sends: false }) => skip(target).await,
+        StateCommand::Skip(SkipArgs { target, all_sends: true }) => discard_sends(target).await,
     }
 }
 
@@ -182,23 +192,26 @@ fn print_activity(report: &KeyReport) {
     }
 }
 
-fn describe_event(kind: EventKind, sequence: Option<u64>, name: Option<&str>) -> String {
+fn describe_event(kind: EventKind, sequence: Option<u64>, name: Option<&str>, peer: Option<&str>) -> String {
+    let direction = if kind == EventKind::Outgoing { "to" } else { "from" };
+
     let mut words = vec![format!("{kind:?}").to_lowercase()];
     words.extend(sequence.map(|sequence| sequence.to_string()));
     words.extend(name.map(str::to_owned));
+    words.extend(peer.map(|key| format!("{direction} '{key}'")));
 
     words.join(" ")
 }
 
 fn describe_turn(turn: &TurnSummary) -> String {
     let TurnSummary { attempt, outcome, age, duration, .. } = turn;
-    let event = describe_event(turn.kind, turn.sequence, turn.name.as_deref());
+    let event = describe_event(turn.kind, turn.sequence, turn.name.as_deref(), turn.peer.as_deref());
 
     format!("turn     {event}, attempt {attempt}: {outcome} after {duration:.1?}, {age:.1?} ago")
 }
 
 fn describe_waiting(work: &WaitingWork) -> String {
-    let event = describe_event(work.kind, work.sequence, work.name.as_deref());
+    let event = describe_event(work.kind, work.sequence, work.name.as_deref(), work.peer.as_deref());
     let behind = if work.count > 1 { format!(" and {} more", work.count - 1) } else { String::new() };
     let when = if work.next_attempt.is_zero() { "now".to_owned() } else { format!("in {:.1?}", work.next_attempt) };
 
@@ -239,7 +252,8 @@ async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArg
 async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
     if !connect(&client).await?.skip_message(&key).await.map_err(call_failure)? {
         let message = format!(
-            "key '{}' has no message that failed in ring '{}'; for a consumed message, use 'nats-ring stream skip'",
+            "key '{}' has no message that failed in ring '{}', and no failing send to it; for a consumed message, use \
+             'nats-ring stream skip'",
             one_line(&key),
             client.platform
         );
@@ -250,6 +264,20 @@ async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
     match output.json {
         true => output.document(&json!({ "key": key, "skipped": true })),
         false => output.line(&format!("discarded a message of '{}' in ring '{}'", one_line(&key), client.platform)),
+    }
+}
+
+async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
+    let count = connect(&client).await?.discard_sends(&key).await.map_err(call_failure)?;
+    if count == 0 {
+        let message = format!("key '{}' has no waiting sends in ring '{}'", one_line(&key), client.platform);
+        return Err(CliError::new(Code::NotFound, message).into());
+    }
+
+    let mut output = client.output();
+    match output.json {
+        true => output.document(&json!({ "key": key, "skipped": true, "sends": count })),
+        false => output.line(&format!("discarded {count} sends of '{}' in ring '{}'", one_line(&key), client.platform)),
     }
 }
 

@@ -134,7 +134,7 @@ fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<Stat
         publish: settings.optional("publish", subject_patterns)?.unwrap_or_default(),
         sync: settings.value("sync", parse::boolean)?,
         // A backlog of timers must leave the worker free for calls.
-        timer_concurrency: (calls.max_calls / 2).clamp(1, defaults.timer_concurrency),
+        background_concurrency: (calls.max_calls / 2).clamp(1, defaults.background_concurrency),
         ..defaults
     })
 }

@@ -88,6 +88,7 @@ fn state_metrics(stats: &StateStats) -> Vec<SampledMetric> {
         gauge("state_keys", "Keys with a state or a timer in owned partitions", stats.keys),
         gauge("state_timers", "Timers in owned partitions", stats.timers),
         gauge("state_pending_messages", "Committed messages that are not published yet", stats.pending_messages),
+        gauge("state_pending_sends", "Sends that wait at their sender or their target", stats.pending_sends),
         gauge("state_replies", "Replies that are recorded for retries", stats.replies),
         gauge("state_bytes", "Memory used by state in bytes, including replicas", stats.held_bytes),
         gauge("state_quota_bytes", "The quota of each partition in bytes", stats.quota_bytes),
@@ -100,6 +101,8 @@ fn state_metrics(stats: &StateStats) -> Vec<SampledMetric> {
         SampledMetric::counter("state_replays", "Retries that got a recorded reply", stats.replays),
         SampledMetric::counter("state_timers_fired", "Timers that were handled successfully", stats.timers_fired),
         SampledMetric::counter("state_timer_failures", "Failed attempts to handle a timer", stats.timer_failures),
+        SampledMetric::counter("state_sends_handled", "Sends that were handled successfully", stats.sends_handled),
+        SampledMetric::counter("state_send_failures", "Failed attempts to handle a send", stats.send_failures),
         SampledMetric::counter(
             "state_messages_published",
             "Messages that a stream has stored",

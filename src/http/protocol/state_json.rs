@@ -18,6 +18,7 @@ fn waiting_work(work: &WaitingWork) -> Value {
     json!({
         "kind": work.kind,
         "name": work.name,
+        "peer": work.peer,
         "sequence": work.sequence,
         "count": work.count,
         "attempts": work.attempts,
@@ -30,6 +31,7 @@ fn turn(turn: &TurnSummary) -> Value {
     json!({
         "kind": turn.kind,
         "name": turn.name,
+        "peer": turn.peer,
         "sequence": turn.sequence,
         "attempt": turn.attempt,
         "outcome": turn.outcome,
@@ -50,11 +52,12 @@ pub(crate) fn key_report(key: &str, report: &KeyReport) -> Option<String> {
     let key = Value::from(key);
     let waiting = Value::from_iter(report.waiting.iter().map(waiting_work));
     let turns = Value::from_iter(report.turns.iter().map(turn));
+    let timers = Value::from_iter(report.timers.iter().map(|(name, delay)| (name.clone(), seconds(Some(*delay)))));
 
     let timer = seconds(held.and_then(|held| held.timer));
     let pending_messages = held.map_or(0, |held| held.pending_messages);
     let state = held.and_then(|held| held.state.as_deref()).unwrap_or("null");
     let data = format!(r#""timer":{timer},"pending_messages":{pending_messages},"state":{state}"#);
 
-    Some(format!(r#"{{"key":{key},"waiting":{waiting},"turns":{turns},{data}}}"#))
+    Some(format!(r#"{{"key":{key},"waiting":{waiting},"turns":{turns},"timers":{timers},{data}}}"#))
 }

@@ -505,7 +505,12 @@ impl Ring {
     /// Whether a member is known to lack a [label](crate::Service::labels). A node that is starting knows no members,
     /// and must not treat its first calls as those of an older release.
     pub(crate) fn any_member_lacks(&self, label: &str) -> bool {
-        self.shared_machine().is_some_and(|machine| !machine.lock().all_members_announce(label))
+        self.member_without_label(label).is_some()
+    }
+
+    /// Like `any_member_lacks`, with the name of such a member.
+    pub(crate) fn member_without_label(&self, label: &str) -> Option<NodeName> {
+        self.shared_machine()?.lock().member_without_label(label).cloned()
     }
 
     /// The operations of the requests that wait for their key on this node, oldest first.

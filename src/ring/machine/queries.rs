@@ -330,12 +330,12 @@ impl Machine {
         (record.incarnation == id.incarnation).then(|| facts.service_labels.iter().any(|known| known == label))
     }
 
-    /// Whether every member that has not left announces `label`.
-    pub(crate) fn all_members_announce(&self, label: &str) -> bool {
+    /// A member that has not left, and does not announce this label.
+    pub(crate) fn member_without_label(&self, label: &str) -> Option<&NodeName> {
         let members = self.state.view.members_with_facts();
         let mut present = members.filter(|(_, seen, _)| seen.record.state != MemberState::Left);
 
-        present.all(|(_, _, facts)| facts.service_labels.iter().any(|known| known == label))
+        present.find(|(_, _, facts)| facts.service_labels.iter().all(|known| known != label)).map(|(node, ..)| node)
     }
 
     /// The operations of the other members that are in the plan or have joined since it was written.

@@ -10,18 +10,21 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::consumer::StreamMessage;
 use crate::sidecar::contract::check_operations;
-use crate::state::{OutgoingMessage, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update};
+use crate::state::{
+    OutgoingMessage, RequestedSend, TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update,
+};
+use crate::types::SharedSort;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Room for the field names, the ID and the timer.
 const REQUEST_OVERHEAD_BYTES: usize = 160;
-const UNSET_FIELDS_ERROR: &str = "\"publish\" is null, so the worker seems to send its unset fields as null, which \
-                                  would delete the state or timer; add \"nulls\": \"ignore\" to its /health, and \
-                                  delete with \"clear\"";
+const UNSET_FIELDS_ERROR: &str = "is null, so the worker seems to send its unset fields as null, which would delete the \
+                                  state or timer; add \"nulls\": \"ignore\" to its /health, and delete with \"clear\"";
 
 /// The meaning of a null `state` or `timer` in a response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -42,6 +45,9 @@ pub(super) struct OfferedOperations {
     pub(super) operations: Vec<String>,
     #[serde(deserialize_with = "null_as_default")]
     pub(super) reads: Vec<String>,
+    /// Only sends reach these.
+    #[serde(deserialize_with = "null_as_default")]
+    pub(super) internal: Vec<String>,
     #[serde(deserialize_with = "null_as_default")]
     pub(super) nulls: Nulls,
     /// Only a worker that keeps its own state has any.
@@ -58,6 +64,11 @@ impl OfferedOperations {
         offered.operations.sort();
         offered.operations.dedup();
         check_operations(&offered.operations)?;
+        check_operations(&offered.internal)?;
+
+        if let Some(name) = offered.internal.iter().find(|name| offered.operations.contains(name)) {
+            return Err(format!(r#"'{name}' is listed under "internal", and also under "operations" or "reads""#));
+        }
 
         if !offered.hooks.is_empty() {
             return Err(r#"the worker lists "hooks", which --state never calls: remove them, or the flag"#.to_owned());
@@ -73,7 +84,8 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
     let payload = match &input.event {
         TurnEvent::Call(request, _) => &request.payload[..],
         TurnEvent::Message(message) => &message.payload[..],
-        TurnEvent::Timer => &[],
+        TurnEvent::Send(send, _) => &send.body[..],
+        TurnEvent::Timer(_) => &[],
     };
 
     let mut json = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + input.key.len() + state.len() + payload.len());
@@ -81,7 +93,12 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
     push_field(&mut json, "key", &*input.key)?;
     push_field(&mut json, "id", &input.id.to_string())?;
     push_field(&mut json, "attempt", &input.attempt)?;
-    push_field(&mut json, "timer", &input.timer.map(|remaining| remaining.as_millis() as f64 / 1000.0))?;
+    push_field(&mut json, "timer", &input.timer.map(seconds_of))?;
+
+    if !input.named_timers.is_empty() {
+        let timers = input.named_timers.iter().map(|(name, delay)| (name.clone(), seconds_of(*delay)));
+        push_field(&mut json, "timers", &Value::from_iter(timers))?;
+    }
 
     let path = match &input.event {
         TurnEvent::Call(request, headers) => {
@@ -96,7 +113,20 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
             push_message(&mut json, message)?;
             "/message".to_owned()
         }
-        TurnEvent::Timer => "/timer".to_owned(),
+        TurnEvent::Send(send, _) => {
+            // A handler for both calls and sends may require the field.
+            if !header_names.is_empty() {
+                json.extend_from_slice(br#""headers":{},"#);
+            }
+
+            push_field(&mut json, "from", &*send.from)?;
+            push_body(&mut json, payload)?;
+            ["/call/", &send.operation].concat()
+        }
+        TurnEvent::Timer(name) => {
+            name.iter().try_for_each(|name| push_field(&mut json, "name", &**name))?;
+            "/timer".to_owned()
+        }
     };
 
     // The state was valid JSON when it was stored.
@@ -105,6 +135,15 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
     json.push(b'}');
 
     Ok((path, json.into()))
+}
+
+fn seconds_of(delay: Duration) -> f64 {
+    delay.as_millis() as f64 / 1000.0
+}
+
+/// A delay that was computed from a deadline can be slightly negative.
+fn delay_of(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
 }
 
 fn push_field(json: &mut Vec<u8>, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), serde_json::Error> {
@@ -159,13 +198,34 @@ struct TurnResponse<'a> {
     publish: Option<Option<Vec<&'a RawValue>>>,
     #[serde(deserialize_with = "null_as_default")]
     clear: Vec<ClearedField>,
+    #[serde(borrow, deserialize_with = "present")]
+    send: Option<Option<Vec<&'a RawValue>>>,
+    /// In seconds.
+    #[serde(deserialize_with = "present")]
+    timers: Option<Option<BTreeMap<String, Option<f64>>>>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
 enum ClearedField {
     State,
     Timer,
+    NamedTimer(String),
+    AllNamedTimers,
+}
+
+impl TryFrom<String> for ClearedField {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        match (text.as_str(), text.strip_prefix("timer:")) {
+            ("state", _) => Ok(Self::State),
+            ("timer", _) => Ok(Self::Timer),
+            ("timers", _) => Ok(Self::AllNamedTimers),
+            (_, Some(name)) => Ok(Self::NamedTimer(name.to_owned())),
+            _ => Err(format!("cannot clear `{text:.64}`: expected `state`, `timer`, `timers` or `timer:<name>`")),
+        }
+    }
 }
 
 /// A decoded response.
@@ -187,6 +247,17 @@ struct PublishedMessage<'a> {
     body_base64: Option<String>,
     #[serde(default)]
     headers: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SendFields<'a> {
+    key: String,
+    operation: String,
+    #[serde(default, borrow)]
+    body: Option<&'a RawValue>,
+    #[serde(default)]
+    body_base64: Option<String>,
 }
 
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
@@ -224,25 +295,34 @@ pub(super) fn decode_response(body: &[u8], nulls: Nulls) -> Result<TurnResult, S
     let clears_state = response.clear.contains(&ClearedField::State);
     let state = update_of("state", state, clears_state, nulls)?;
 
-    // A delay that was computed from a deadline can be slightly negative.
-    let delay = |seconds: f64| Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX);
     let clears_timer = response.clear.contains(&ClearedField::Timer);
-    let timer = update_of("timer", response.timer.map(|seconds| seconds.map(delay)), clears_timer, nulls)?;
+    let timer = update_of("timer", response.timer.map(|seconds| seconds.map(delay_of)), clears_timer, nulls)?;
 
     let nulls_state = state == Update::Clear && !clears_state;
     let nulls_timer = timer == Update::Clear && !clears_timer;
 
-    // No handler sets `publish` to null on purpose, so the other nulls may be unintended too.
-    let writes_unset_fields = matches!(response.publish, Some(None));
-    if writes_unset_fields && (nulls_state || nulls_timer) {
-        return Err(UNSET_FIELDS_ERROR.to_owned());
+    // No handler sets these to null on purpose, so the other nulls may be unintended too.
+    let lists = [
+        ("publish", matches!(response.publish, Some(None))),
+        ("send", matches!(response.send, Some(None))),
+        ("timers", matches!(response.timers, Some(None))),
+    ];
+
+    if let Some((name, _)) = lists.iter().find(|(_, is_null)| *is_null)
+        && (nulls_state || nulls_timer)
+    {
+        return Err(format!(r#""{name}" {UNSET_FIELDS_ERROR}"#));
     }
 
     let published = response.publish.flatten().unwrap_or_default();
     let messages = published.into_iter().map(decode_message).collect::<Result<_, _>>()?;
     let reply = Bytes::copy_from_slice(response.reply.map_or("null", RawValue::get).as_bytes());
 
-    let effects = TurnEffects { state, timer, messages, ..TurnEffects::default() };
+    let sends = response.send.flatten().into_iter().flatten().map(decode_send).collect::<Result<_, _>>()?;
+    let timers = timer_updates(timer, response.timers.flatten().unwrap_or_default(), &response.clear)?;
+    let cancels_named_timers = response.clear.contains(&ClearedField::AllNamedTimers);
+
+    let effects = TurnEffects { state, cancels_named_timers, timers, messages, sends, ..TurnEffects::default() };
 
     Ok(TurnResult { output: TurnOutput { reply, effects }, nulls_state, nulls_timer })
 }
@@ -256,6 +336,48 @@ fn update_of<T>(name: &str, field: Option<Option<T>>, is_cleared: bool, nulls: N
         _ if is_cleared => Ok(Update::Clear),
         _ => Ok(Update::Keep),
     }
+}
+
+fn timer_updates(
+    unnamed: Update<Duration>,
+    named: BTreeMap<String, Option<f64>>,
+    cleared: &[ClearedField],
+) -> Result<Vec<TimerUpdate>, String> {
+    let mut updates = match unnamed {
+        Update::Keep => Vec::new(),
+        Update::Set(delay) => vec![TimerUpdate::new(None, Some(delay))],
+        Update::Clear => vec![TimerUpdate::new(None, None)],
+    };
+
+    for field in cleared {
+        let ClearedField::NamedTimer(name) = field else { continue };
+        if named.get(name).is_some_and(Option::is_some) {
+            return Err(format!(r#"the timer '{name:.64}' has a value, and is also listed in "clear""#));
+        }
+
+        updates.push(TimerUpdate::new(Some(name), None));
+    }
+
+    // Deadlines that have passed all become zero, and must keep their order.
+    let mut set = Vec::from_iter(named.into_iter().filter_map(|(name, seconds)| Some((name, seconds?))));
+    set.shared_sort_by(|(_, left), (_, right)| left.total_cmp(right));
+    updates.extend(set.iter().map(|(name, seconds)| TimerUpdate::new(Some(name), Some(delay_of(*seconds)))));
+
+    Ok(updates)
+}
+
+/// Unlike in a published message, a string stays JSON, so that the target gets the same `body`.
+fn decode_send(json: &RawValue) -> Result<RequestedSend, String> {
+    let in_send = |reason: String| format!(r#"in "send": {reason}"#);
+    let SendFields { key, operation, body, body_base64 } = parse_object(json.get().as_bytes()).map_err(in_send)?;
+
+    let body = match (body, body_base64) {
+        (Some(_), Some(_)) => return Err(in_send("a send has both body and body_base64".to_owned())),
+        (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| in_send(format!("body_base64: {error}")))?,
+        (json, None) => json.map_or("", RawValue::get).as_bytes().to_vec(),
+    };
+
+    Ok(RequestedSend { key, operation, body: body.into() })
 }
 
 fn decode_message(json: &RawValue) -> Result<OutgoingMessage, String> {
@@ -280,7 +402,7 @@ fn decode_message(json: &RawValue) -> Result<OutgoingMessage, String> {
 mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::{Config, RngSeed};
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
     use crate::service::{CallerHeaders, Form, Request};
@@ -306,6 +428,7 @@ mod tests {
             attempt: 2,
             state: state.map(Arc::from),
             timer: Some(Duration::from_millis(1500)),
+            named_timers: BTreeMap::new(),
             event: TurnEvent::Call(request, CallerHeaders::default()),
         };
 
@@ -338,37 +461,36 @@ mod tests {
 
     #[test]
     fn omitted_fields_change_nothing_and_null_clears() {
-        for body in ["", "null\n", "{}", r#"{"publish":null,"reply":null}"#] {
+        for body in ["", "null\n", "{}", r#"{"publish":null,"reply":null,"send":null,"timers":{"a":null}}"#] {
             let TurnOutput { reply, effects } = decode(body.as_bytes()).unwrap();
-            assert_eq!(
-                (&reply[..], effects.state, effects.timer),
-                (&b"null"[..], Update::Keep, Update::Keep),
-                "{body}"
-            );
+            assert_eq!((&reply[..], effects.state, effects.timers), (&b"null"[..], Update::Keep, vec![]), "{body}");
         }
 
         let cleared = decode(br#"{"state": null, "timer": null}"#).unwrap().effects;
-        assert_eq!((cleared.state, cleared.timer), (Update::Clear, Update::Clear));
+        assert_eq!((cleared.state, cleared.timers), (Update::Clear, vec![TimerUpdate::new(None, None)]));
 
         let set = decode(br#"{"state": 0, "timer": -0.2}"#).unwrap().effects;
-        assert_eq!((set.state, set.timer), (Update::Set("0".into()), Update::Set(Duration::ZERO)));
+        assert_eq!(
+            (set.state, set.timers),
+            (Update::Set("0".into()), vec![TimerUpdate::new(None, Some(Duration::ZERO))])
+        );
     }
 
     #[test]
     fn a_worker_that_ignores_nulls_deletes_only_with_clear() {
         let updates = |body: &str, nulls| {
             let effects = decode_response(body.as_bytes(), nulls).unwrap().output.effects;
-            (effects.state, effects.timer)
+            (effects.state, effects.timers)
         };
 
         let unset = r#"{"state":null,"reply":null,"timer":null,"publish":null,"clear":null}"#;
-        assert_eq!(updates(unset, Nulls::Ignore), (Update::Keep, Update::Keep));
+        assert_eq!(updates(unset, Nulls::Ignore), (Update::Keep, vec![]));
 
         let cleared = r#"{"state":null,"timer":null,"publish":null,"clear":["timer"]}"#;
-        assert_eq!(updates(cleared, Nulls::Ignore), (Update::Keep, Update::Clear));
+        assert_eq!(updates(cleared, Nulls::Ignore), (Update::Keep, vec![TimerUpdate::new(None, None)]));
 
         for nulls in [Nulls::Ignore, Nulls::Delete] {
-            assert_eq!(updates(r#"{"clear":["state"]}"#, nulls), (Update::Clear, Update::Keep));
+            assert_eq!(updates(r#"{"clear":["state"]}"#, nulls), (Update::Clear, vec![]));
         }
     }
 
@@ -395,7 +517,11 @@ mod tests {
             (r#"{"state":null,"reply":1,"timer":5,"publish":null}"#, "unset fields as null"),
             (r#"{"state":1,"reply":1,"timer":null,"publish":null}"#, "unset fields as null"),
             (r#"{"state":1,"clear":["state"]}"#, "also listed"),
-            (r#"{"clear":["states"]}"#, "expected `state` or `timer`"),
+            (r#"{"clear":["states"]}"#, "expected `state`, `timer`, `timers` or `timer:<name>`"),
+            (r#"{"state":null,"reply":1,"send":null}"#, r#""send" is null"#),
+            (r#"{"timers":{"a":1},"clear":["timer:a"]}"#, "also listed"),
+            (r#"{"send":[{"key":"a"}]}"#, r#"in "send": missing field `operation`"#),
+            (r#"{"send":[{"key":7,"operation":"add"}]}"#, "expected a string"),
             ("[1,2]", "'[1,2]' is not a JSON object"),
             ("OK", "'OK' is not a JSON object"),
             (r#"{"state":NaN}"#, "expected value"),
@@ -424,6 +550,7 @@ mod tests {
             ("ok", "expected JSON such as"),
             (r#"{"operations":["add"],"nulls":"skip"}"#, "expected `delete` or `ignore`"),
             (r#"{"reads":["$get"]}"#, "invalid operation '$get'"),
+            (r#"{"reads":["a"],"internal":["a"]}"#, "and also under"),
             (r#"{"operations":["add"],"hooks":["own"]}"#, "never calls"),
         ] {
             let error = OfferedOperations::parse(body.as_bytes()).unwrap_err();
@@ -441,7 +568,7 @@ mod tests {
         }
 
         #[test]
-        fn any_accepted_state_is_valid_json(body in r#"\{"(state|timer|reply)":[-\[\]{}",:0-9e.nul\\ ]{0,12}\}"#) {
+        fn any_accepted_state_is_valid_json(body in r#"\{"(state|timer|reply|send|timers|clear)":[-\[\]{}",:0-9e.nul\\ ]{0,12}\}"#) {
             if let Ok(TurnOutput { effects: TurnEffects { state: Update::Set(state), .. }, .. }) = decode(body.as_bytes()) {
                 prop_assert!(serde_json::from_str::<&RawValue>(&state).is_ok());
             }

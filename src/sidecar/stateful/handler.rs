@@ -16,10 +16,10 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 
+use super::background_window::BackgroundWindow;
 use super::contract::{Nulls, OfferedOperations, TurnResult, encode_request};
 use super::disconnects::{BrokenRequest, COINCIDENCE_TIME, RecentDisconnects};
 use super::response::TurnExchange;
-use super::timer_window::TimerWindow;
 use crate::consumer::StreamOptions;
 use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
@@ -62,6 +62,7 @@ enum DisconnectCause {
 struct KnownOperations {
     all: Vec<&'static str>,
     reads: Vec<&'static str>,
+    internal: Vec<String>,
     nulls: Nulls,
 }
 
@@ -90,7 +91,7 @@ pub(crate) struct StatefulWorker {
     has_responded: AtomicBool,
     /// Whether the last health check timed out.
     is_behind: AtomicBool,
-    timer_window: TimerWindow,
+    background_window: BackgroundWindow,
     suspects: Arc<CrashSuspects>,
     disconnects: Mutex<RecentDisconnects>,
     /// Lasts until the worker is restarted or counts as down.
@@ -119,7 +120,7 @@ impl StatefulWorker {
             operations: RwLock::default(),
             has_responded: AtomicBool::new(false),
             is_behind: AtomicBool::new(false),
-            timer_window: TimerWindow::default(),
+            background_window: BackgroundWindow::default(),
             suspects: Arc::default(),
             disconnects: Mutex::default(),
             instance: Mutex::default(),
@@ -178,7 +179,7 @@ impl StatefulWorker {
 
         let is_shed = matches!(&response, Some(Ok(response)) if is_server_at_its_limit(response));
         let is_congested = is_shed || BootClock.now().since(started_at) >= QUEUE_DELAY_MAX;
-        self.timer_window.adjust(is_congested);
+        self.background_window.adjust(is_congested);
         self.is_behind.store(response.is_none(), Ordering::Relaxed);
         self.instance().set_silent(response.is_none() && !has_responded);
 
@@ -226,7 +227,9 @@ impl StatefulWorker {
 
     fn adopt(&self, offered: OfferedOperations, connections: u64) {
         let known = self.known_operations();
-        let is_known = known.all == offered.operations && known.reads == offered.reads && known.nulls == offered.nulls;
+        let has_same_lists =
+            known.all == offered.operations && known.reads == offered.reads && known.internal == offered.internal;
+        let is_known = has_same_lists && known.nulls == offered.nulls;
         drop(known);
 
         if !is_known {
@@ -249,7 +252,7 @@ impl StatefulWorker {
         let all = offered.operations.into_iter().map(intern).collect();
         let reads = offered.reads.into_iter().map(intern).collect();
 
-        let known = KnownOperations { all, reads, nulls: offered.nulls };
+        let known = KnownOperations { all, reads, internal: offered.internal, nulls: offered.nulls };
 
         *self.operations.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
@@ -290,7 +293,8 @@ impl StatefulWorker {
     fn work_of(&self, input: &TurnInput) -> Work {
         match &input.event {
             TurnEvent::Call(request, _) => Work::call(input.key.as_bytes(), &request.operation, &request.payload),
-            TurnEvent::Timer => Work::timer(input.key.as_bytes(), input.id),
+            TurnEvent::Timer(_) => Work::timer(input.key.as_bytes(), input.id),
+            TurnEvent::Send(..) => Work::send(input.key.as_bytes(), input.id),
             TurnEvent::Message(message) => Work::message(message, self.has_dead_letter),
         }
     }
@@ -298,10 +302,10 @@ impl StatefulWorker {
     /// Fails while the worker is down, or behind with requests that have timed out.
     fn check_ready(&self, input: &TurnInput) -> Result<(), TurnError> {
         if let Some(error) = self.failure().as_deref().map(not_executed) {
-            // Timers and messages are retried anyway, and must leave their key free for an operator.
+            // The others are retried anyway, and must leave their key free for an operator.
             return Err(match input.event {
                 TurnEvent::Call(..) => TurnError::NotStarted(error),
-                TurnEvent::Timer | TurnEvent::Message(_) => TurnError::Withheld(error),
+                TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::Message(_) => TurnError::Withheld(error),
             });
         }
 
@@ -331,13 +335,14 @@ impl StatefulWorker {
             return Ok(exchange.pass_error(passthrough)?);
         }
 
-        // The worker may just have been replaced by one whose nulls must be ignored.
+        // The worker may just have been replaced by one whose nulls must be ignored, or that has a new operation.
         let is_checked = self.checked_connections.load(Ordering::Acquire) == self.pool.connections_opened();
         let nulls = self.known_operations().nulls;
         let mut result = exchange.result(nulls);
 
-        if !is_checked && result.as_ref().map_or(true, |result| deletes_by_null(result, input)) {
-            result = exchange.result(Box::pin(self.fetch_nulls(input)).await?);
+        let depends_on_health = |result: &TurnResult| deletes_by_null(result, input) || self.sends_unlisted(result);
+        if !is_checked && result.as_ref().map_or(true, depends_on_health) {
+            result = exchange.result(Box::pin(self.refresh_operations(input)).await?);
         }
 
         match passthrough {
@@ -346,13 +351,26 @@ impl StatefulWorker {
         }
     }
 
-    async fn fetch_nulls(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
+    fn sends_unlisted(&self, result: &TurnResult) -> bool {
+        let is_listed = |operation: &str| self.is_internal(operation) || self.check_operation(operation).is_ok();
+
+        result.output.effects.sends.iter().any(|send| !is_listed(&send.operation))
+    }
+
+    /// Adopts the worker's current operations, and returns the meaning of its nulls.
+    async fn refresh_operations(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
+        let connections = self.pool.connections_opened();
         let offered = self.get_health().await.and_then(|response| self.read_health(&response));
 
-        offered.map(|offered| offered.nulls).map_err(|error| {
+        let offered = offered.map_err(|error| {
             let error = not_executed(&error.to_string());
             if is_repeatable_call(input) { TurnError::Interrupted(error) } else { TurnError::Failed(error) }
-        })
+        })?;
+
+        let nulls = offered.nulls;
+        self.adopt(offered, connections);
+
+        Ok(nulls)
     }
 
     /// `None` if the reply is only a body. An owner of release 0.4 would replay a full reply as if it were one.
@@ -479,7 +497,7 @@ fn own_failure(input: &TurnInput, reason: &str) -> TurnError {
     TurnError::Failed(match input.event {
         // A retryable error would keep the message from being dead-lettered.
         TurnEvent::Message(_) => ServiceError::internal(reason),
-        TurnEvent::Call(..) | TurnEvent::Timer => not_executed(reason),
+        TurnEvent::Call(..) | TurnEvent::Timer(_) | TurnEvent::Send(..) => not_executed(reason),
     })
 }
 
@@ -493,10 +511,11 @@ impl RawHandler for StatefulWorker {
         let limit = self.limits.timeout.saturating_sub(TIMEOUT_MARGIN);
         let remaining = match &input.event {
             TurnEvent::Call(request, _) => request.remaining.min(limit),
-            TurnEvent::Timer | TurnEvent::Message(_) => limit,
+            TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::Message(_) => limit,
         };
 
-        let _running_timer = matches!(input.event, TurnEvent::Timer).then(|| self.timer_window.enter());
+        let is_background = matches!(input.event, TurnEvent::Timer(_) | TurnEvent::Send(..));
+        let _entry = is_background.then(|| self.background_window.enter());
 
         // Half of the caller's time is left for the worker.
         timeout(limit, self.run_turn(&input, remaining / 2)).await.unwrap_or_else(|_| {
@@ -518,6 +537,10 @@ impl RawHandler for StatefulWorker {
         Err(ServiceError::unknown_operation(operation, offered))
     }
 
+    fn is_internal(&self, operation: &str) -> bool {
+        self.known_operations().internal.iter().any(|name| name == operation)
+    }
+
     fn is_read(&self, operation: &str) -> bool {
         self.known_operations().reads.contains(&operation)
     }
@@ -530,7 +553,7 @@ impl RawHandler for StatefulWorker {
         self.suspects.end_holds(key);
     }
 
-    fn timer_concurrency(&self) -> usize {
-        self.timer_window.size()
+    fn background_concurrency(&self) -> usize {
+        self.background_window.size()
     }
 }

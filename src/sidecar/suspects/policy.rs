@@ -1,4 +1,4 @@
-//! Decides whether a call, timer or stream message may be sent, and what may run beside it. Does no I/O.
+//! Decides whether a call, timer, send or stream message may run, and what may run beside it. Does no I/O.
 //!
 //! A crash fails all running work, and most of it is innocent. Each crash therefore isolates a suspect further, until
 //! it has no other explanation. Start at `isolation_of`.
@@ -30,6 +30,7 @@ const RESERVATION_TIME: Duration = Duration::from_millis(500);
 enum WorkKind {
     Call,
     Timer,
+    Send,
     Message {
         /// Whether the message is moved to a dead-letter subject if it keeps failing.
         has_dead_letter: bool,
@@ -61,6 +62,10 @@ impl Work {
 
     pub(in crate::sidecar) fn timer(key: &[u8], id: RequestId) -> Self {
         Self::new(WorkKind::Timer, key, [b"$timer", &id.get().to_le_bytes(), &[]])
+    }
+
+    pub(in crate::sidecar) fn send(key: &[u8], id: RequestId) -> Self {
+        Self::new(WorkKind::Send, key, [b"$send", &id.get().to_le_bytes(), &[]])
     }
 
     pub(in crate::sidecar) fn message(message: &StreamMessage, has_dead_letter: bool) -> Self {
@@ -101,7 +106,7 @@ pub(super) fn isolation_of(
     let is_held = !held_for.is_zero();
 
     match (work.kind, crashes) {
-        (WorkKind::Call, ..CRASHES_TO_ISOLATE) | (WorkKind::Timer, 0) => Ok(Isolation::Urgent),
+        (WorkKind::Call, ..CRASHES_TO_ISOLATE) | (WorkKind::Timer | WorkKind::Send, 0) => Ok(Isolation::Urgent),
         (WorkKind::Message { .. }, 0) => Ok(Isolation::Patient),
         (_, ..CRASHES_TO_ISOLATE) => Ok(Isolation::Grouped),
         (WorkKind::Message { has_dead_letter: true }, ..CRASHES_TO_HOLD) => Ok(Isolation::Alone),
@@ -110,6 +115,7 @@ pub(super) fn isolation_of(
         ))),
         (WorkKind::Message { .. }, _) if is_held => Err(ServiceError::internal(describe("message"))),
         (WorkKind::Timer, _) if is_held => Err(not_executed(&describe("timer"))),
+        (WorkKind::Send, _) if is_held => Err(not_executed(&describe("send"))),
         (WorkKind::Call, _) if is_held => Err(not_executed(&describe("call"))),
         _ if fails_alone => Ok(Isolation::Urgent),
         _ => Ok(Isolation::Apart),

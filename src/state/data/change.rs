@@ -1,17 +1,17 @@
 //! Decides the rows that a finished turn commits, and whether the partition has room for them. Does no I/O.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::ids::TimerIdentity;
-use super::partition::{KeyEntry, PartitionState, Timer, message_bytes};
+use super::partition::{PartitionState, message_bytes};
 use super::replies::record_bytes;
 use super::rows::{MarkRow, MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
+use super::sends::{KeySend, SendRow};
+use super::timers::{KeyTimers, NAMED_TIMERS_MAX, Timer};
 use crate::service::ServiceError;
-use crate::state::turn::{TurnEffects, Update};
+use crate::state::turn::{TimerUpdate, TurnEffects, Update};
 use crate::types::{ErrorCode, PartitionId, Time, Version};
 
-pub(in crate::state) const TIMER_DELAY_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// A turn that shrinks its key may exceed the quota by this fraction (1/n) for its reply and messages. Otherwise
 /// callers could not make room in a full partition.
 const SHRINKING_ALLOWANCE_DIVISOR: u64 = 4;
@@ -24,6 +24,14 @@ pub(in crate::state) struct FinishedTurn {
     pub(in crate::state) reply: Option<ReplyRow>,
     /// `None` unless the event was a stream message.
     pub(in crate::state) mark: Option<MarkRow>,
+    /// The sends of `effects`, each with the partition of its target.
+    pub(in crate::state) sends: Vec<(PartitionId, Arc<KeySend>)>,
+}
+
+impl FinishedTurn {
+    pub(in crate::state) fn new(key: Arc<str>, effects: TurnEffects) -> Self {
+        Self { key, effects, reply: None, mark: None, sends: Vec::new() }
+    }
 }
 
 /// The rows of a change, with its effect on the quota.
@@ -33,31 +41,34 @@ pub(in crate::state) struct PlannedChange {
     new_key_bytes: u64,
     /// For the reply and the messages.
     added_bytes: u64,
+    named_timers: usize,
+    added_send_bytes: u64,
+    finished_send_bytes: Option<u64>,
 }
 
 impl PlannedChange {
     /// Plans the change that will have `version`. It has no rows if the turn changes and records nothing.
     pub(in crate::state) fn of(turn: FinishedTurn, partition: &PartitionState, version: Version) -> Self {
-        let FinishedTurn { key, effects, reply, mark } = turn;
+        let FinishedTurn { key, effects, reply, mark, sends } = turn;
         let old_entry = partition.entry(&key);
-        let new_entry = updated_entry(&old_entry, &effects);
+        let mut new_entry = old_entry.clone();
         let mut rows = Vec::new();
         let mut added_bytes = 0;
+
+        match &effects.state {
+            Update::Keep => {}
+            Update::Set(state) => new_entry.state = Some(Arc::clone(state)),
+            Update::Clear => new_entry.state = None,
+        }
 
         if new_entry.state != old_entry.state {
             rows.push(Row::State { key: Arc::clone(&key), state: new_entry.state.clone() });
         }
 
-        match effects.timer {
-            Update::Set(delay) => {
-                let identity = effects.timer_id.map_or(TimerIdentity::set_by(version), TimerIdentity::with_turn_id);
-                let timer = TimerRow { remaining_ms: remaining_ms(delay), identity };
+        plan_timers(&key, &effects, version, &mut new_entry.timers, &mut rows);
 
-                rows.push(Row::Timer { key: Arc::clone(&key), timer: Some(timer) });
-            }
-            Update::Clear if old_entry.timer.is_some() => rows.push(Row::Timer { key: Arc::clone(&key), timer: None }),
-            Update::Clear | Update::Keep => {}
-        }
+        let added_send_bytes = sends.iter().map(|(_, send)| send.bytes()).sum();
+        plan_sends(&key, &effects, sends, version, &mut rows);
 
         if effects.discards_messages {
             rows.push(Row::MessagesDiscarded { key: Arc::clone(&key) });
@@ -82,7 +93,43 @@ impl PlannedChange {
 
         rows.extend(mark.map(Row::Mark));
 
-        Self { rows, old_key_bytes: old_entry.bytes(&key), new_key_bytes: new_entry.bytes(&key), added_bytes }
+        Self {
+            rows,
+            old_key_bytes: old_entry.bytes(&key),
+            new_key_bytes: new_entry.bytes(&key),
+            added_bytes,
+            named_timers: new_entry.timers.names().count(),
+            added_send_bytes,
+            finished_send_bytes: effects.finished_send.map(|(_, send)| send.bytes()),
+        }
+    }
+
+    /// The size of the key if it has named timers. A snapshot, an export and a report each have all of it in one message.
+    pub(in crate::state) fn timed_key_bytes(&self) -> usize {
+        if self.named_timers > 0 { self.new_key_bytes as usize } else { 0 }
+    }
+
+    /// Fails if the key would have too many timers, or the partition too many sends.
+    pub(in crate::state) fn check_limits(
+        &self,
+        id: PartitionId,
+        partition: &PartitionState,
+        quota_bytes: u64,
+    ) -> Result<(), ServiceError> {
+        check_timer_count(self.named_timers)?;
+
+        let usage = partition.sends.usage();
+        if usage.admits_turn(self.added_send_bytes, self.finished_send_bytes, quota_bytes) {
+            return Ok(());
+        }
+
+        let message = format!(
+            "not executed: partition {id} has no room for more sends, because {} bytes of them are waiting; retry later, \
+             or see 'nats-ring alerts' and --state-quota",
+            usage.total_bytes()
+        );
+
+        Err(ServiceError::new(ErrorCode::Overloaded, message))
     }
 
     /// The bytes that the change adds to the partition.
@@ -125,19 +172,53 @@ impl PlannedChange {
     }
 }
 
-/// The entry after the turn, apart from the time and identity of a new timer.
-fn updated_entry(entry: &KeyEntry, effects: &TurnEffects) -> KeyEntry {
-    let state = match &effects.state {
-        Update::Keep => entry.state.clone(),
-        Update::Set(state) => Some(Arc::clone(state)),
-        Update::Clear => None,
-    };
+pub(in crate::state) fn check_timer_count(named_timers: usize) -> Result<(), ServiceError> {
+    if named_timers <= NAMED_TIMERS_MAX {
+        return Ok(());
+    }
 
-    let timer = match effects.timer {
-        Update::Keep => entry.timer,
-        Update::Set(_) => Some(Timer { due_at: Time::ZERO, identity: TimerIdentity::default() }),
-        Update::Clear => None,
-    };
+    let message = format!(
+        "nothing was changed: the key would have {named_timers} named timers, over the limit of {NAMED_TIMERS_MAX}"
+    );
 
-    KeyEntry { state, timer }
+    Err(ServiceError::new(ErrorCode::TooLarge, message))
+}
+
+/// Also updates `timers`, apart from their deadlines.
+fn plan_timers(key: &Arc<str>, effects: &TurnEffects, version: Version, timers: &mut KeyTimers, rows: &mut Vec<Row>) {
+    let cancelled = timers.names().filter(|_| effects.cancels_named_timers);
+    let cancellations = Vec::from_iter(cancelled.map(|name| TimerUpdate::new(Some(name), None)));
+
+    for TimerUpdate { name, delay, id } in cancellations.iter().chain(&effects.timers) {
+        let identity = id.map_or(TimerIdentity::set_by(version), TimerIdentity::with_turn_id);
+
+        match delay {
+            Some(_) => timers.set(Timer { name: name.clone(), due_at: Time::ZERO, identity }),
+            None if timers.get(name.as_deref()).is_some() => timers.cancel(name.as_deref()),
+            None => continue,
+        }
+
+        let timer = delay.map(|delay| TimerRow { remaining_ms: remaining_ms(delay), identity });
+        rows.push(Row::timer(key, name.clone(), timer));
+    }
+}
+
+fn plan_sends(
+    key: &Arc<str>,
+    effects: &TurnEffects,
+    sends: Vec<(PartitionId, Arc<KeySend>)>,
+    version: Version,
+    rows: &mut Vec<Row>,
+) {
+    if effects.discards_sends {
+        rows.push(Row::Send(SendRow::Discarded { key: Arc::clone(key) }));
+    }
+
+    if let Some((position, _)) = effects.finished_send {
+        rows.push(Row::Send(SendRow::Finished { key: Arc::clone(key), position }));
+    }
+
+    for (index, (target, send)) in (0..).zip(sends) {
+        rows.push(Row::Send(SendRow::Outgoing { target, position: MessageId { version, index }, send }));
+    }
 }

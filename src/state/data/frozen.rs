@@ -6,16 +6,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::imported::LanePosition;
 use super::partition::{KeyEntry, PartitionState, message_bytes};
 use super::rows::{MessageId, OutgoingMessage, PendingMessage};
+use super::sends::KeySend;
 use crate::consumer::StreamPosition;
 use crate::service::Grant;
+use crate::state::turn::TimerUpdate;
 use crate::types::{RequestId, Time, Version};
 
-/// A key's state and timer, or one of its unpublished messages.
+/// A key's state and timers, or one of its unpublished messages or waiting sends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeyItem {
     Entry {
@@ -32,17 +35,78 @@ pub(crate) enum KeyItem {
         id: Option<String>,
         content: OutgoingMessage,
     },
+    /// An entry that has a named timer.
+    TimedEntry {
+        state: Option<Arc<str>>,
+        /// All of the key's timers, in the order in which they fire.
+        timers: Vec<TimerUpdate>,
+    },
+    Send(SendItem),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SendItem {
+    /// Whether it waits at its sender. Otherwise it waits at its target.
+    pub(crate) is_outgoing: bool,
+    /// The key at its other end.
+    pub(crate) peer: Arc<str>,
+    pub(crate) operation: String,
+    pub(crate) body: Bytes,
+    /// The ID of its turn.
+    pub(crate) id: Option<RequestId>,
+    /// Its place in its queue.
+    pub(crate) position: MessageId,
+}
+
+impl SendItem {
+    fn of(send: &KeySend, is_outgoing: bool, position: MessageId) -> Self {
+        let peer = Arc::clone(if is_outgoing { &send.to } else { &send.from });
+        let operation = send.operation.clone();
+
+        Self { is_outgoing, peer, operation, body: send.body.clone(), id: Some(send.id), position }
+    }
 }
 
 impl KeyItem {
     pub(in crate::state) fn timer_id(&self) -> Option<RequestId> {
         match self {
             Self::Entry { timer_id, .. } => *timer_id,
-            Self::Message { .. } => None,
+            Self::Message { .. } | Self::TimedEntry { .. } | Self::Send(_) => None,
         }
     }
 
-    pub(crate) fn set_timer_id(&mut self, id: Option<RequestId>) {
+    /// Lets an import generate the IDs of the item's turns.
+    #[cfg(feature = "cli")]
+    pub(crate) fn remove_turn_ids(&mut self) {
+        match self {
+            Self::Entry { timer_id: id, .. } | Self::Send(SendItem { id, .. }) => *id = None,
+            Self::TimedEntry { timers, .. } => timers.iter_mut().for_each(|timer| timer.id = None),
+            Self::Message { .. } => {}
+        }
+    }
+
+    fn of_entry(entry: &KeyEntry, grant: &Grant, now: Time) -> Self {
+        let timers = entry.timers.all().iter().map(|timer| TimerUpdate {
+            name: timer.name.clone(),
+            delay: Some(timer.due_at.since(now)),
+            id: Some(timer.identity.turn_id(grant, timer.name.as_deref())),
+        });
+
+        Self::entry(entry.state.clone(), timers.collect())
+    }
+
+    /// Uses the form of older releases, unless a timer has a name.
+    pub(crate) fn entry(state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> Self {
+        if timers.iter().any(|timer| timer.name.is_some()) {
+            return Self::TimedEntry { state, timers };
+        }
+
+        let TimerUpdate { delay, id, .. } = timers.pop().unwrap_or_default();
+        Self::Entry { state, timer: delay, timer_id: id }
+    }
+
+    #[cfg(feature = "cli")]
+    pub(in crate::state) fn set_timer_id(&mut self, id: Option<RequestId>) {
         if let Self::Entry { timer_id, .. } = self {
             *timer_id = id;
         }
@@ -56,7 +120,14 @@ pub(in crate::state) struct FrozenPartition {
     pub(in crate::state) position: StreamPosition,
     pub(in crate::state) lanes: Vec<LanePosition>,
     keys: Vec<(Arc<str>, KeyEntry)>,
-    messages: Vec<(MessageId, PendingMessage)>,
+    queued: Vec<QueuedItem>,
+}
+
+#[derive(Debug)]
+enum QueuedItem {
+    Message(MessageId, PendingMessage),
+    Received(MessageId, Arc<KeySend>),
+    Outgoing(MessageId, Arc<KeySend>),
 }
 
 /// Bounds the time that a page takes if few keys have the prefix.
@@ -64,12 +135,18 @@ const PAGE_MAX_ITEMS: usize = 16 * 1024;
 
 impl FrozenPartition {
     pub(in crate::state) fn of(data: &PartitionState) -> Self {
+        let messages = data.outbox().iter().map(|(id, message)| QueuedItem::Message(*id, message.clone()));
+        let inbox = data.sends.inbox().iter();
+        let received = inbox.map(|((_, position), entry)| QueuedItem::Received(*position, Arc::clone(&entry.send)));
+        let queue = data.sends.outgoing().iter();
+        let outgoing = queue.map(|((_, position), send)| QueuedItem::Outgoing(*position, Arc::clone(send)));
+
         Self {
             version: data.version(),
             position: data.applied.position.clone(),
             lanes: data.applied.lanes(),
             keys: data.keys().iter().map(|(key, entry)| (Arc::clone(key), entry.clone())).collect(),
-            messages: data.outbox().iter().map(|(id, message)| (*id, message.clone())).collect(),
+            queued: messages.chain(received).chain(outgoing).collect(),
         }
     }
 
@@ -87,18 +164,20 @@ impl FrozenPartition {
         let mut items = Vec::new();
         let mut bytes = 0;
 
-        for index in start..self.keys.len() + self.messages.len() {
+        for index in start..self.keys.len() + self.queued.len() {
             let (key, item, item_bytes) = match self.keys.get(index) {
-                Some((key, entry)) => {
-                    let timer = entry.timer.map(|timer| timer.due_at.since(now));
-                    let timer_id = entry.timer.map(|timer| timer.identity.turn_id(grant));
-
-                    (key, KeyItem::Entry { state: entry.state.clone(), timer, timer_id }, entry.bytes(key))
-                }
-                None => {
-                    let (id, message) = &self.messages[index - self.keys.len()];
-                    (&message.key, export_message(*id, &message.content), message_bytes(message))
-                }
+                Some((key, entry)) => (key, KeyItem::of_entry(entry, grant, now), entry.bytes(key)),
+                None => match &self.queued[index - self.keys.len()] {
+                    QueuedItem::Message(id, message) => {
+                        (&message.key, export_message(*id, &message.content), message_bytes(message))
+                    }
+                    QueuedItem::Received(position, send) => {
+                        (&send.to, KeyItem::Send(SendItem::of(send, false, *position)), send.bytes())
+                    }
+                    QueuedItem::Outgoing(position, send) => {
+                        (&send.from, KeyItem::Send(SendItem::of(send, true, *position)), send.bytes())
+                    }
+                },
             };
 
             let is_selected = key.starts_with(prefix);

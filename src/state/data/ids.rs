@@ -1,7 +1,7 @@
 //! The IDs of turns and of their messages.
 //!
-//! A restore or a rebuild repeats the turns of stream messages and timers, in another partition or ring. Their IDs
-//! therefore depend only on their cause. They are part of the stored format.
+//! A restore or a rebuild repeats the turns of stream messages, timers and sends, in another partition or ring. Their
+//! IDs therefore depend only on their cause. They are part of the stored format.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -35,15 +35,19 @@ impl TimerIdentity {
         Self(Version { epoch: Epoch::new((id.get() >> 64) as u64), sequence: id.get() as u64 })
     }
 
-    pub(in crate::state) fn turn_id(self, grant: &Grant) -> RequestId {
+    pub(in crate::state) fn turn_id(self, grant: &Grant, name: Option<&str>) -> RequestId {
         let Version { epoch, sequence } = self.0;
         if epoch.get() >= EPOCH_LIMIT || sequence >= SEQUENCE_LIMIT {
             return RequestId::from_u128(u128::from(epoch.get()) << 64 | u128::from(sequence));
         }
 
-        let name = format!("{}/{}/{}", grant.token.ring, grant.partition, self.0);
-        RequestId::from_u128(xxh3_128(name.as_bytes()))
+        let change = format!("{}/{}/{}", grant.token.ring, grant.partition, self.0);
+        RequestId::from_u128(xxh3_128(change.as_bytes()) ^ hash_of_name(name))
     }
+}
+
+fn hash_of_name(name: Option<&str>) -> u128 {
+    name.map_or(0, |name| xxh3_128(name.as_bytes()))
 }
 
 /// `origin` keeps apart the rings that consume the same stream.
@@ -53,11 +57,11 @@ pub(in crate::state) fn message_turn_id(message: &StreamMessage, origin: Uuid) -
     RequestId::from_u128(xxh3_128(identity.as_flattened()) ^ origin.as_u128())
 }
 
-/// The ID of the timer that this turn sets. Not for a call, whose ID may return after the deduplication window.
+/// The ID of a timer that this turn sets. Not for a call, whose ID may return after the deduplication window.
 ///
 /// `None` ends a chain of timers. Otherwise a restored periodic timer would reuse old IDs, and its equal messages would
 /// be dropped, for as long as the old ring had run after its export.
-pub(in crate::state) fn next_timer_id(turn: RequestId) -> Option<RequestId> {
+pub(in crate::state) fn next_timer_id(turn: RequestId, name: Option<&str>) -> Option<RequestId> {
     // The low bits have the timer's place in its chain. Those of any other turn are random.
     let place = match turn.get() & CHAIN_BITS {
         CHAIN_MAX => return None,
@@ -65,8 +69,15 @@ pub(in crate::state) fn next_timer_id(turn: RequestId) -> Option<RequestId> {
         _ => 1,
     };
 
-    let hash = xxh3_128(&turn.get().to_le_bytes());
+    let hash = xxh3_128(&turn.get().to_le_bytes()) ^ hash_of_name(name);
     Some(RequestId::from_u128(hash & !CHAIN_BITS | place))
+}
+
+/// The ID of the turn for a send. It inherits its cause's place in a chain of timers, so that a chain through sends ends.
+pub(in crate::state) fn send_id(cause: RequestId, index: u32, to: &str, operation: &str) -> RequestId {
+    let identity = [&cause.get().to_le_bytes()[..], &index.to_le_bytes(), operation.as_bytes(), b"/", to.as_bytes()];
+
+    RequestId::from_u128(xxh3_128(&identity.concat()) & !CHAIN_BITS | cause.get() & CHAIN_BITS)
 }
 
 /// Adds a `Nats-Msg-Id` to each message that the turn of a stream message publishes.
@@ -76,7 +87,7 @@ pub(in crate::state) fn identify_by_position(turn: RequestId, messages: &mut [Ou
     }
 }
 
-/// The same for a timer. A restored timer can fire later than it first did, and then publish new data,
+/// The same for a timer or a send. After a restore, it can run later than it first did, and then publish new data,
 /// which a stream must not drop.
 pub(in crate::state) fn identify_by_content(turn: RequestId, key: &str, messages: &mut [OutgoingMessage]) {
     for (index, message) in messages.iter_mut().enumerate() {
@@ -94,8 +105,8 @@ mod tests {
 
     #[test]
     fn a_chain_of_timers_has_eight_distinct_ids() {
-        let first = next_timer_id(message_turn_id(&StreamMessage::default(), Uuid::nil()));
-        let chain = std::iter::successors(first, |id| next_timer_id(*id)).take(100);
+        let first = next_timer_id(message_turn_id(&StreamMessage::default(), Uuid::nil()), None);
+        let chain = std::iter::successors(first, |id| next_timer_id(send_id(*id, 0, "key", "tick"), None)).take(100);
 
         assert_eq!(BTreeSet::from_iter(chain).len(), 8);
     }

@@ -67,10 +67,10 @@ impl SourcePosition {
     }
 }
 
-/// The export whose positions a partition has accepted. The order of the fields is part of the stored format.
+/// The last file whose import a partition has begun. The order of the fields is part of the stored format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::state) struct ImportStatus {
-    /// The hash of all of the export's positions.
+    /// See `ImportId`.
     pub(in crate::state) fingerprint: u64,
     /// The `--prefix` of each import that has not stored all of its states.
     pub(in crate::state) unfinished_prefixes: BTreeSet<String>,

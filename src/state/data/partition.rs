@@ -6,39 +6,33 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::ids::TimerIdentity;
+use super::due::{DueIndex, DueKind};
 use super::replies::Replies;
-use super::rows::{MessageId, PendingMessage, Row};
+use super::rows::{MessageId, PendingMessage, Row, TimerRow};
+use super::sends::SendQueues;
 use super::stream::AppliedMessages;
-use super::timers::TimerIndex;
+use super::timers::{KeyTimers, Timer};
+use crate::types::guard::{self, Guard};
 use crate::types::{Time, Version};
 
 /// The memory of a key apart from its name and state: its slot in the map, and two allocations.
 const KEY_OVERHEAD_BYTES: u64 = 160;
-/// The memory of a timer in the index.
-const TIMER_BYTES: u64 = 48;
 const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 const HEADER_OVERHEAD_BYTES: u64 = 64;
 /// An export fails if a partition has this many further owners before its turn.
 const HISTORY_MAX_EPOCHS: usize = 16;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::state) struct Timer {
-    pub(in crate::state) due_at: Time,
-    pub(in crate::state) identity: TimerIdentity,
-}
 
 /// The data of a key. A key without a state and a timer is not stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::state) struct KeyEntry {
     /// As JSON.
     pub(in crate::state) state: Option<Arc<str>>,
-    pub(in crate::state) timer: Option<Timer>,
+    pub(in crate::state) timers: KeyTimers,
 }
 
 impl KeyEntry {
     pub(in crate::state) fn is_empty(&self) -> bool {
-        self.state.is_none() && self.timer.is_none()
+        self.state.is_none() && self.timers.all().is_empty()
     }
 
     /// The memory that the entry counts against the quota.
@@ -48,9 +42,8 @@ impl KeyEntry {
         }
 
         let state_bytes = self.state.as_deref().map_or(0, str::len);
-        let timer_bytes = if self.timer.is_some() { TIMER_BYTES } else { 0 };
 
-        KEY_OVERHEAD_BYTES + (key.len() + state_bytes) as u64 + timer_bytes
+        KEY_OVERHEAD_BYTES + (key.len() + state_bytes) as u64 + self.timers.bytes()
     }
 }
 
@@ -110,7 +103,10 @@ pub(in crate::state) struct PartitionState {
     /// The messages that have a `Nats-Msg-Id` of their own, by its hash. An import looks up each of its messages.
     own_ids: BTreeSet<(u64, MessageId)>,
     message_bytes: u64,
-    pub(in crate::state) timers: TimerIndex,
+    timer_count: usize,
+    /// The keys that have a timer.
+    pub(in crate::state) timers: DueIndex,
+    pub(in crate::state) sends: SendQueues,
     pub(in crate::state) replies: Replies,
     pub(in crate::state) applied: AppliedMessages,
 }
@@ -168,14 +164,30 @@ impl PartitionState {
         self.keys.get(key).cloned().unwrap_or_default()
     }
 
+    pub(in crate::state) fn timer_count(&self) -> usize {
+        self.timer_count
+    }
+
+    pub(in crate::state) fn due(&mut self, kind: DueKind) -> &mut DueIndex {
+        match kind {
+            DueKind::Timer => &mut self.timers,
+            DueKind::Send => &mut self.sends.due,
+        }
+    }
+
+    /// Whether timers and sends must wait, because they could reach a key whose state has not been imported yet.
+    pub(in crate::state) fn is_importing(&self) -> bool {
+        self.applied.check_import_finished().is_err() && guard::holds(Guard::ImportPauses)
+    }
+
     pub(in crate::state) fn usage(&self) -> QuotaUsage {
         let reply_bytes = self.replies.window(false).bytes();
         QuotaUsage { key_bytes: self.key_bytes, reply_bytes, message_bytes: self.message_bytes }
     }
 
-    /// All memory, including the replies to generated IDs.
+    /// All memory, including the replies to generated IDs, and the sends.
     pub(in crate::state) fn bytes(&self) -> u64 {
-        self.usage().total_bytes() + self.replies.window(true).bytes()
+        self.usage().total_bytes() + self.replies.window(true).bytes() + self.sends.bytes()
     }
 
     /// Applies rows that were encoded at `encoded_at`, whatever the quota. `version` is that of their change, or the
@@ -193,14 +205,9 @@ impl PartitionState {
             match row {
                 Row::Version(version) => self.record_version(version),
                 Row::State { key, state } => self.update_entry(key, |entry| entry.state = state),
-                Row::Timer { key, timer } => {
-                    let timer = timer.map(|row| Timer {
-                        due_at: encoded_at + Duration::from_millis(row.remaining_ms),
-                        identity: row.identity,
-                    });
-
-                    self.replace_timer(key, timer);
-                }
+                Row::Timer { key, timer } => self.replace_timer(key, None, timer, encoded_at),
+                Row::NamedTimer { key, name, timer } => self.replace_timer(key, Some(name), timer, encoded_at),
+                Row::Send(row) => self.sends.apply(row, encoded_at),
                 Row::Reply(reply) => self.replies.insert(reply, encoded_at, generated_max_bytes),
                 Row::RepliesDropped { is_generated, age_ms } => {
                     self.replies.mark_dropped_until(is_generated, encoded_at - Duration::from_millis(age_ms));
@@ -231,21 +238,27 @@ impl PartitionState {
         }
     }
 
-    fn replace_timer(&mut self, key: Arc<str>, timer: Option<Timer>) {
+    fn replace_timer(&mut self, key: Arc<str>, name: Option<Arc<str>>, row: Option<TimerRow>, encoded_at: Time) {
         // The index shares the map's copy of the key.
         let stored = self.keys.get_key_value(&key);
-        let old_timer = stored.and_then(|(_, entry)| entry.timer);
+        let old_timers = stored.map(|(_, entry)| entry.timers.clone()).unwrap_or_default();
         let key = stored.map_or(key, |(stored_key, _)| Arc::clone(stored_key));
 
-        if let Some(old_timer) = old_timer {
-            self.timers.remove(Arc::clone(&key), old_timer.due_at);
+        let mut timers = old_timers.clone();
+        match row {
+            Some(TimerRow { remaining_ms, identity }) => {
+                timers.set(Timer { name, due_at: encoded_at + Duration::from_millis(remaining_ms), identity });
+            }
+            None => timers.cancel(name.as_deref()),
         }
 
-        if let Some(timer) = timer {
-            self.timers.insert(Arc::clone(&key), timer.due_at);
+        if timers.earliest() != old_timers.earliest() {
+            let due_at = |timers: &KeyTimers| timers.earliest().map(|timer| timer.due_at);
+            self.timers.replace(&key, due_at(&old_timers), due_at(&timers));
         }
 
-        self.update_entry(key, |entry| entry.timer = timer);
+        self.timer_count = self.timer_count + timers.all().len() - old_timers.all().len();
+        self.update_entry(key, |entry| entry.timers = timers);
     }
 
     fn replace_message(&mut self, id: MessageId, message: Option<PendingMessage>) {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::TimerIdentity;
 use super::imported::{ImportStatus, SourcePosition};
+use super::sends::SendRow;
 use crate::consumer::{LaneId, StreamOrigin, StreamPosition};
 use crate::service::ServiceError;
 use crate::types::{RequestId, Version};
@@ -34,7 +35,7 @@ pub(in crate::state) enum Row {
         key: Arc<str>,
         state: Option<Arc<str>>,
     },
-    /// A key's timer. `None` cancels it.
+    /// A key's timer without a name. `None` cancels it.
     Timer {
         key: Arc<str>,
         timer: Option<TimerRow>,
@@ -60,12 +61,28 @@ pub(in crate::state) enum Row {
     /// The progress of one partition of the ring from which the state was imported.
     ImportedPosition(SourcePosition),
     ImportStatus(ImportStatus),
+    /// `None` cancels it.
+    NamedTimer {
+        key: Arc<str>,
+        name: Arc<str>,
+        timer: Option<TimerRow>,
+    },
+    Send(SendRow),
     /// The ring whose consumption this one continues. It is encoded as the state of the empty key, followed by that
     /// state's deletion. Older releases therefore ignore it, and a restored ring can be rolled back.
     ///
     /// It must stay last, because serde would number a later variant differently when it writes and when it reads.
     #[serde(skip)]
     Origin(StreamOrigin),
+}
+
+impl Row {
+    pub(in crate::state) fn timer(key: &Arc<str>, name: Option<Arc<str>>, timer: Option<TimerRow>) -> Self {
+        match name {
+            Some(name) => Self::NamedTimer { key: Arc::clone(key), name, timer },
+            None => Self::Timer { key: Arc::clone(key), timer },
+        }
+    }
 }
 
 /// The last message of a key that has taken effect, or never will.
@@ -97,7 +114,7 @@ pub(in crate::state) struct ReplyRow {
     pub(in crate::state) outcome: Outcome,
 }
 
-/// Orders the messages of a partition: by the change that added them, then by their order in the turn.
+/// Orders the messages or sends of a partition: by the change that added them, then by their order in the turn.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct MessageId {
     pub(in crate::state) version: Version,
@@ -111,6 +128,12 @@ impl fmt::Display for MessageId {
 }
 
 impl MessageId {
+    /// The position of the send in this line of an imported file. It precedes those of all turns.
+    #[cfg(feature = "cli")]
+    pub(crate) fn of_line(line: u64) -> Self {
+        Self { version: Version { sequence: line, ..Version::default() }, index: 0 }
+    }
+
     /// The inverse of `to_string`.
     pub(in crate::state) fn parse(text: &str) -> Option<Self> {
         let (version, index) = text.rsplit_once('.')?;

@@ -1,5 +1,6 @@
 //! Writes a partition as chunks of rows, while its changes continue between the chunks.
 
+use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Unbounded};
 use std::sync::Arc;
 
@@ -7,6 +8,7 @@ use bytes::Bytes;
 
 use super::partition::PartitionState;
 use super::rows::{self, MessageId, Row, RowError, TimerRow, age_ms, remaining_ms};
+use super::sends::{InboxPlace, OutgoingPlace, SendRow};
 use crate::consumer::{LaneId, StreamPosition};
 use crate::types::{PartitionId, Time};
 
@@ -36,12 +38,33 @@ impl ChunkWriter {
         self.has_data = true;
         Ok(true)
     }
+
+    /// Adds a row for each item from `start` on, and advances `start`. Returns whether all of them fitted.
+    fn add_from<K: Ord + Clone, V>(
+        &mut self,
+        start: &mut Bound<K>,
+        items: &BTreeMap<K, V>,
+        row_of: impl Fn(&K, &V) -> Row,
+    ) -> Result<bool, RowError> {
+        for (key, value) in items.range((start.clone(), Unbounded)) {
+            if !self.try_add([row_of(key, value)])? {
+                return Ok(false);
+            }
+
+            *start = Excluded(key.clone());
+        }
+
+        Ok(true)
+    }
 }
 
 /// The part of the partition that a snapshot writes next.
 #[derive(Debug)]
 pub(in crate::state) enum SnapshotCursor {
     Keys(Bound<Arc<str>>),
+    OutgoingSends(Bound<OutgoingPlace>),
+    ReceivedSends(Bound<InboxPlace>),
+    SendMarks(Bound<PartitionId>),
     Messages(Bound<MessageId>),
     ImportedPositions(Bound<PartitionId>),
     Marks(Bound<LaneId>),
@@ -89,7 +112,10 @@ impl SnapshotCursor {
         };
 
         match self {
-            Self::Keys(_) => Self::Messages(Unbounded),
+            Self::Keys(_) => Self::OutgoingSends(Unbounded),
+            Self::OutgoingSends(_) => Self::ReceivedSends(Unbounded),
+            Self::ReceivedSends(_) => Self::SendMarks(Unbounded),
+            Self::SendMarks(_) => Self::Messages(Unbounded),
             Self::Messages(_) => Self::ImportedPositions(Unbounded),
             Self::ImportedPositions(_) => Self::Marks(Unbounded),
             Self::Marks(_) => replies(false),
@@ -102,7 +128,16 @@ impl SnapshotCursor {
     fn write_part(&mut self, state: &PartitionState, chunk: &mut ChunkWriter, now: Time) -> Result<bool, RowError> {
         match self {
             Self::Keys(start) => write_keys(start, state, chunk, now),
-            Self::Messages(start) => write_messages(start, state, chunk),
+            Self::OutgoingSends(start) => chunk.add_from(start, state.sends.outgoing(), |&(target, position), send| {
+                Row::Send(SendRow::Outgoing { target, position, send: Arc::clone(send) })
+            }),
+            Self::ReceivedSends(start) => chunk.add_from(start, state.sends.inbox(), |&(_, position), received| {
+                Row::Send(SendRow::Received { position, send: Arc::clone(&received.send) })
+            }),
+            Self::SendMarks(start) => chunk
+                .add_from(start, state.sends.marks(), |&source, &through| Row::Send(SendRow::Mark { source, through })),
+            Self::Messages(start) => chunk
+                .add_from(start, state.outbox(), |&id, message| Row::Message { id, message: Some(message.clone()) }),
             Self::ImportedPositions(start) => write_imported_positions(start, state, chunk),
             Self::Marks(start) => write_marks(start, state, chunk),
             Self::Replies { is_generated, next, end } => write_replies(*is_generated, next, *end, state, chunk, now),
@@ -119,32 +154,16 @@ fn write_keys(
 ) -> Result<bool, RowError> {
     for (key, entry) in state.keys().range((start.clone(), Unbounded)) {
         let state_row = entry.state.clone().map(|state| Row::State { key: Arc::clone(key), state: Some(state) });
-        let timer_row = entry.timer.map(|timer| {
-            let timer = TimerRow { remaining_ms: remaining_ms(timer.due_at.since(now)), identity: timer.identity };
-            Row::Timer { key: Arc::clone(key), timer: Some(timer) }
+        let timer_rows = entry.timers.all().iter().map(|timer| {
+            let row = TimerRow { remaining_ms: remaining_ms(timer.due_at.since(now)), identity: timer.identity };
+            Row::timer(key, timer.name.clone(), Some(row))
         });
 
-        if !chunk.try_add(state_row.into_iter().chain(timer_row))? {
+        if !chunk.try_add(state_row.into_iter().chain(timer_rows))? {
             return Ok(false);
         }
 
         *start = Excluded(Arc::clone(key));
-    }
-
-    Ok(true)
-}
-
-fn write_messages(
-    start: &mut Bound<MessageId>,
-    state: &PartitionState,
-    chunk: &mut ChunkWriter,
-) -> Result<bool, RowError> {
-    for (id, message) in state.outbox().range((*start, Unbounded)) {
-        if !chunk.try_add([Row::Message { id: *id, message: Some(message.clone()) }])? {
-            return Ok(false);
-        }
-
-        *start = Excluded(*id);
     }
 
     Ok(true)
@@ -155,12 +174,9 @@ fn write_imported_positions(
     state: &PartitionState,
     chunk: &mut ChunkWriter,
 ) -> Result<bool, RowError> {
-    for (partition, source) in state.applied.imported.by_partition().range((*start, Unbounded)) {
-        if !chunk.try_add([Row::ImportedPosition(source.clone())])? {
-            return Ok(false);
-        }
-
-        *start = Excluded(*partition);
+    let positions = state.applied.imported.by_partition();
+    if !chunk.add_from(start, positions, |_, source| Row::ImportedPosition(source.clone()))? {
+        return Ok(false);
     }
 
     let status = state.applied.import_status.clone().map(Row::ImportStatus);
@@ -173,12 +189,8 @@ fn write_imported_positions(
 }
 
 fn write_marks(start: &mut Bound<LaneId>, state: &PartitionState, chunk: &mut ChunkWriter) -> Result<bool, RowError> {
-    for (lane, mark) in state.applied.marks.range((*start, Unbounded)) {
-        if !chunk.try_add([Row::Mark(*mark)])? {
-            return Ok(false);
-        }
-
-        *start = Excluded(*lane);
+    if !chunk.add_from(start, &state.applied.marks, |_, mark| Row::Mark(*mark))? {
+        return Ok(false);
     }
 
     // Written last, so that it also covers the marks that were dropped during the snapshot.

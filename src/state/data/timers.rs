@@ -1,213 +1,92 @@
-//! The timers of one partition in the order in which they fire. Every replica maintains this index, so that a takeover
-//! needs no scan.
-//!
-//! An owner *postpones* a timer while its turn is running, and after a failure. That is not replicated.
+//! The timers of one key. One of them may have no name.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::{Backoff, Time};
+use super::ids::TimerIdentity;
+use crate::types::Time;
 
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
-/// A timer that still fails this long after its first attempt raises an alert.
-const STALL_TIME: Duration = Duration::from_secs(5);
+pub(in crate::state) const TIMER_DELAY_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+pub(crate) const NAMED_TIMERS_MAX: usize = 64;
+const NAME_MAX_BYTES: usize = 128;
+/// The size that a timer counts against the quota. A name adds as much again, and its length.
+const TIMER_BYTES: u64 = 48;
 
-/// Timers wait in two queues, so that those that keep failing cannot crowd out the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::state) enum TimerQueue {
-    FirstAttempts,
-    Retries,
+pub(crate) fn check_timer_name(name: &str) -> Result<(), String> {
+    match name.len() {
+        1..=NAME_MAX_BYTES => Ok(()),
+        _ => Err(format!("invalid timer name '{name:.64}': expected 1 to {NAME_MAX_BYTES} bytes")),
+    }
 }
 
-#[derive(Debug)]
-struct Postponement {
-    due_at: Time,
-    until: Time,
-    first_attempt_at: Time,
-    failures: u32,
-    /// How many attempts have reached the handler.
-    runs: u32,
-    /// Whether the current attempt has reached the handler.
-    has_run: bool,
-    /// Whether the key's next call should fire the timer first.
-    is_crowded_out: bool,
-    is_running: bool,
-    is_stalled: bool,
-    last_error: Option<String>,
-}
-
-/// Work that keeps failing. The alert names the oldest, because later work may only be its victim.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::state) struct Stall {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::state) struct Timer {
+    pub(in crate::state) name: Option<Arc<str>>,
     pub(in crate::state) due_at: Time,
-    pub(in crate::state) description: String,
+    pub(in crate::state) identity: TimerIdentity,
 }
 
-/// The attempts at a timer that is due.
-pub(in crate::state) struct TimerAttempts<'a> {
-    pub(in crate::state) failures: u32,
-    pub(in crate::state) last_error: Option<&'a str>,
-    /// `None` during an attempt.
-    pub(in crate::state) retry_at: Option<Time>,
+impl Timer {
+    fn bytes(&self) -> u64 {
+        TIMER_BYTES + self.name.as_ref().map_or(0, |name| TIMER_BYTES + name.len() as u64)
+    }
 }
 
-#[derive(Debug, Default)]
-pub(in crate::state) struct TimerIndex {
-    first_attempts: BTreeSet<(Time, Arc<str>)>,
-    /// The postponed timers.
-    retries: BTreeSet<(Time, Arc<str>)>,
-    postponed: BTreeMap<Arc<str>, Postponement>,
-}
+/// In the order in which they fire. Those with equal deadlines stay in the order in which they were set, which lets a
+/// snapshot or an export keep the order of overdue ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(in crate::state) struct KeyTimers(Option<Arc<[Timer]>>);
 
-impl TimerIndex {
-    pub(in crate::state) fn len(&self) -> usize {
-        self.first_attempts.len() + self.retries.len()
+impl KeyTimers {
+    pub(in crate::state) fn all(&self) -> &[Timer] {
+        self.0.as_deref().unwrap_or_default()
     }
 
-    /// When the queue's next timer should be attempted.
-    pub(in crate::state) fn next_attempt_at(&self, queue: TimerQueue) -> Option<Time> {
-        let first = match queue {
-            TimerQueue::FirstAttempts => self.first_attempts.first(),
-            TimerQueue::Retries => self.retries.first(),
-        };
-
-        first.map(|(time, _)| *time)
+    pub(in crate::state) fn earliest(&self) -> Option<&Timer> {
+        self.all().first()
     }
 
-    /// The key must have no other timer.
-    pub(in crate::state) fn insert(&mut self, key: Arc<str>, due_at: Time) {
-        self.first_attempts.insert((due_at, key));
+    pub(in crate::state) fn get(&self, name: Option<&str>) -> Option<&Timer> {
+        self.all().iter().find(|timer| timer.name.as_deref() == name)
     }
 
-    pub(in crate::state) fn remove(&mut self, key: Arc<str>, due_at: Time) {
-        match self.postponed.remove(&key) {
-            Some(postponement) => self.retries.remove(&(postponement.until, key)),
-            None => self.first_attempts.remove(&(due_at, key)),
-        };
+    pub(in crate::state) fn names(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.all().iter().filter_map(|timer| timer.name.as_ref())
     }
 
-    /// Returns a key whose timer should be attempted now, and postpones that timer `until` then.
-    pub(in crate::state) fn take_due(&mut self, queue: TimerQueue, now: Time, until: Time) -> Option<Arc<str>> {
-        if self.next_attempt_at(queue)? > now {
-            return None;
-        }
-
-        let (due_at, key) = match queue {
-            TimerQueue::FirstAttempts => self.first_attempts.pop_first()?,
-            TimerQueue::Retries => self.retries.pop_first()?,
-        };
-
-        let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(Postponement {
-            due_at,
-            until,
-            first_attempt_at: now,
-            failures: 0,
-            runs: 0,
-            has_run: false,
-            is_crowded_out: false,
-            is_running: true,
-            is_stalled: false,
-            last_error: None,
-        });
-
-        postponement.until = until;
-        postponement.has_run = false;
-        postponement.is_running = true;
-        self.retries.insert((until, Arc::clone(&key)));
-
-        Some(key)
+    /// The time until the timer without a name fires.
+    pub(in crate::state) fn unnamed_delay(&self, now: Time) -> Option<Duration> {
+        self.get(None).map(|timer| timer.due_at.since(now))
     }
 
-    /// Schedules a retry with backoff, if the attempt has left the timer as it was. Returns the time of the retry.
-    pub(in crate::state) fn finish_attempt(
-        &mut self,
-        key: Arc<str>,
-        failure: Option<String>,
-        now: Time,
-    ) -> Option<Time> {
-        let postponement = self.postponed.get_mut(&key)?;
-        self.retries.remove(&(postponement.until, Arc::clone(&key)));
+    pub(in crate::state) fn named_delays(&self, now: Time) -> BTreeMap<String, Duration> {
+        let delay_of = |timer: &Timer| Some((timer.name.as_deref()?.to_owned(), timer.due_at.since(now)));
+        let mut delays = BTreeMap::new();
+        delays.extend(self.all().iter().filter_map(delay_of));
 
-        postponement.until = now + Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX).delay_after(postponement.failures);
-        postponement.failures = postponement.failures.saturating_add(1);
-        postponement.is_crowded_out = failure.is_some() && !postponement.has_run;
-        postponement.is_running = false;
-        self.retries.insert((postponement.until, key));
-
-        if let Some(error) = failure {
-            postponement.is_stalled = now.since(postponement.first_attempt_at) >= STALL_TIME;
-            postponement.last_error = Some(format!("{error:.300}"));
-        }
-
-        Some(postponement.until)
+        delays
     }
 
-    /// Records that the key's timer is being passed to the handler. Returns the number of this run, from 1.
-    pub(in crate::state) fn start_turn(&mut self, key: &str) -> u32 {
-        let Some(postponement) = self.postponed.get_mut(key) else { return 1 };
-
-        postponement.has_run = true;
-        postponement.is_crowded_out = false;
-        postponement.runs = postponement.runs.saturating_add(1);
-        postponement.runs
+    pub(in crate::state) fn bytes(&self) -> u64 {
+        self.all().iter().map(Timer::bytes).sum()
     }
 
-    /// Ends the backoff of a timer that has failed.
-    pub(in crate::state) fn retry_now(&mut self, key: &Arc<str>, now: Time) {
-        let Some(postponement) = self.postponed.get_mut(key).filter(|postponement| !postponement.is_running) else {
-            return;
-        };
+    /// Replaces any timer of the same name.
+    pub(in crate::state) fn set(&mut self, timer: Timer) {
+        let mut timers = self.all_except(timer.name.as_deref());
+        let index = timers.partition_point(|other| other.due_at <= timer.due_at);
 
-        self.retries.remove(&(postponement.until, Arc::clone(key)));
-        self.retries.insert((now, Arc::clone(key)));
-        postponement.until = now;
+        timers.insert(index, timer);
+        self.0 = Some(timers.into());
     }
 
-    /// Takes back a run that did not start after all.
-    pub(in crate::state) fn undo_turn(&mut self, key: &str) {
-        if let Some(postponement) = self.postponed.get_mut(key) {
-            postponement.runs = postponement.runs.saturating_sub(1);
-        }
+    pub(in crate::state) fn cancel(&mut self, name: Option<&str>) {
+        let timers = self.all_except(name);
+        self.0 = (!timers.is_empty()).then(|| timers.into());
     }
 
-    /// Whether the last attempt got no turn, as when the key's queue is full. Returns true once per such attempt, which
-    /// keeps the backoff.
-    pub(in crate::state) fn take_crowded_out(&mut self, key: &str) -> bool {
-        self.postponed.get_mut(key).is_some_and(|postponement| std::mem::take(&mut postponement.is_crowded_out))
-    }
-
-    /// Returns all timers to their original times, because ownership has ended.
-    pub(in crate::state) fn reset(&mut self) {
-        for (key, postponement) in std::mem::take(&mut self.postponed) {
-            self.first_attempts.insert((postponement.due_at, key));
-        }
-
-        self.retries.clear();
-    }
-
-    /// `None` before this owner's first attempt.
-    pub(in crate::state) fn attempts_of(&self, key: &str) -> Option<TimerAttempts<'_>> {
-        let Postponement { failures, last_error, is_running, until, .. } = self.postponed.get(key)?;
-        let retry_at = (!is_running).then_some(*until);
-
-        Some(TimerAttempts { failures: *failures, last_error: last_error.as_deref(), retry_at })
-    }
-
-    pub(in crate::state) fn failing_keys(&self) -> impl Iterator<Item = &str> {
-        self.postponed.iter().filter(|(_, postponement)| postponement.last_error.is_some()).map(|(key, _)| &**key)
-    }
-
-    /// Describes the oldest timer that keeps failing.
-    pub(in crate::state) fn describe_failure(&self) -> Option<Stall> {
-        let stalled = self.postponed.iter().filter(|(_, postponement)| postponement.is_stalled);
-        let (key, oldest) = stalled.min_by_key(|(_, postponement)| postponement.due_at)?;
-        let error = oldest.last_error.as_ref()?;
-
-        Some(Stall {
-            due_at: oldest.due_at,
-            description: format!("the timer of key '{key:.64}' keeps failing: {error}"),
-        })
+    fn all_except(&self, name: Option<&str>) -> Vec<Timer> {
+        self.all().iter().filter(|timer| timer.name.as_deref() != name).cloned().collect()
     }
 }

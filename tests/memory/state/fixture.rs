@@ -42,6 +42,13 @@ struct Script {
     deletes: bool,
     timer_ms: Option<u64>,
     cancels_timer: bool,
+    cancels_named_timers: bool,
+    /// Names, each with its delay in milliseconds, or null to cancel it.
+    timers: Vec<(String, Option<u64>)>,
+    /// Keys, operations and scripts.
+    send: Vec<(String, String, Value)>,
+    /// Sends this whole script to each of these keys.
+    repeats_at: Vec<String>,
     /// Subjects and bodies.
     publish: Vec<(String, String)>,
     headers: Vec<(String, String)>,
@@ -58,6 +65,9 @@ pub struct Run {
     pub label: String,
     pub id: RequestId,
     pub at: Time,
+    pub sender: Option<String>,
+    pub timer_name: Option<String>,
+    pub trace: Option<String>,
 }
 
 /// The handler. All nodes share its records.
@@ -78,7 +88,16 @@ impl Scripted {
     }
 
     fn record(&self, turn: &Turn<Account>, label: &str) {
-        let run = Run { key: turn.key().to_owned(), label: label.to_owned(), id: turn.id(), at: self.clock.now() };
+        let run = Run {
+            key: turn.key().to_owned(),
+            label: label.to_owned(),
+            id: turn.id(),
+            at: self.clock.now(),
+            sender: turn.sender().map(str::to_owned),
+            timer_name: turn.timer_name().map(str::to_owned),
+            trace: nats_ring::rpc::current_trace(),
+        };
+
         self.runs.lock().unwrap().push(run);
     }
 }
@@ -97,6 +116,7 @@ impl StateHandler for Scripted {
 
         change_state(turn, &script);
         add_effects(turn, &script);
+        script.repeats_at.iter().for_each(|key| turn.send(key, "run", request.payload.clone()));
 
         let count = turn.state().map_or(0, |account| account.count);
         if let Some(code) = script.fails {
@@ -150,6 +170,21 @@ fn add_effects(turn: &mut Turn<Account>, script: &Script) {
         turn.cancel_timer();
     }
 
+    if script.cancels_named_timers {
+        turn.cancel_named_timers();
+    }
+
+    for (name, delay_ms) in &script.timers {
+        match delay_ms {
+            Some(delay_ms) => turn.set_named_timer(name, Duration::from_millis(*delay_ms)),
+            None => turn.cancel_named_timer(name),
+        }
+    }
+
+    for (key, operation, script) in &script.send {
+        turn.send(key, operation, script.to_string());
+    }
+
     for (subject, body) in &script.publish {
         turn.publish_with_headers(subject, script.headers.clone(), body.clone());
     }
@@ -195,10 +230,14 @@ impl Fixture {
 
     /// Call this before the first node starts.
     pub async fn configure(&self, replicas: u8, consistency: Consistency) {
+        self.configure_with(replicas, consistency, OnLoss::Wait).await;
+    }
+
+    pub async fn configure_with(&self, replicas: u8, consistency: Consistency, on_loss: OnLoss) {
         let mut config = RingConfig::default();
         config.replicas = Some(Factor::new(replicas).unwrap());
         config.consistency = consistency;
-        config.on_loss = OnLoss::Wait;
+        config.on_loss = on_loss;
 
         let record = Record::Config(Ok(config)).encode();
         self.ring.store().cas(&Key::Config.text(), Revision::NONE, record, SECOND).await.unwrap();

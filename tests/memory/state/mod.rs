@@ -5,6 +5,8 @@ mod inspection;
 mod limits;
 mod messages;
 mod moves;
+mod named_timers;
 mod request_ids;
+mod sends;
 mod timers;
 mod turns;

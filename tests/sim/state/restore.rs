@@ -20,7 +20,7 @@ use super::FEW;
 use crate::seeds;
 use crate::workers::faults::{self, Fault, LOSSLESS, RESTARTS};
 use crate::workers::server::StreamServer;
-use crate::workers::{KEYS, Storage, Verdict, WorkerRing, Workload, ensure};
+use crate::workers::{KEYS, Storage, Verdict, WorkerRing, Workload, ensure, retry};
 
 const STREAM: &str = "SHOP";
 const SUBJECTS: &str = "shop.>";
@@ -29,7 +29,6 @@ const CHARGES_PER_ORDER: usize = 3;
 const TIMER_DELAY: Duration = Duration::from_secs(2);
 const ORDER_DELAY_MAX: Duration = Duration::from_millis(800);
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(86_400);
-const ATTEMPTS_MAX: usize = 180;
 const SAME_IDS: &str = "a repeated turn has the same ID";
 
 /// An order's number, and which of its charges this is.
@@ -174,7 +173,8 @@ impl Site {
 
     /// In memory, a restart of all nodes makes the ring rebuild its state from the stream.
     async fn export_through_faults(&self, ring: &ShopRing) -> Verdict {
-        let backup = during_fault(ring, retry(ring, "an export finishes", SimulatedBackup::export)).await?;
+        let export = async |node: &Ring| SimulatedBackup::export(node, ring.rng.number()).await;
+        let backup = during_fault(ring, retry(ring, "an export finishes", export)).await?;
         self.backup.replace(Some(backup));
 
         faults::inject_one(ring, if ring.rng.hits(0.5) { &LOSSLESS } else { &RESTARTS }).await
@@ -225,29 +225,6 @@ async fn during_fault<T>(ring: &ShopRing, work: impl Future<Output = Result<T, S
 
     let (recovered, result) = futures::join!(faults::inject_one(ring, &LOSSLESS), delayed);
     recovered.and(result)
-}
-
-/// Repeats the attempt through any node, once a second.
-async fn retry<T>(
-    ring: &ShopRing,
-    invariant: &str,
-    attempt: impl AsyncFn(&Ring) -> Result<T, BoxError>,
-) -> Result<T, String> {
-    let mut last_error = String::new();
-
-    for _ in 0..ATTEMPTS_MAX {
-        let entrance = ring.any_entrance().unwrap();
-
-        match entrance.exited.run_until_cancelled(attempt(&entrance.node)).await {
-            Some(Ok(value)) => return Ok(value),
-            Some(Err(error)) => last_error = error.to_string(),
-            None => {}
-        }
-
-        ring.ring.advance(Duration::from_secs(1)).await;
-    }
-
-    Err(format!("{invariant}: {last_error}"))
 }
 
 async fn run(seed: u64) -> Verdict {

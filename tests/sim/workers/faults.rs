@@ -1,5 +1,7 @@
 //! The faults of a ring of workers. Each ends by itself.
 
+use std::fs::{self, File};
+use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
@@ -25,6 +27,8 @@ pub(crate) enum Fault {
     NatsOutage,
     MetadataLoss,
     KillAll,
+    /// Like `KillAll`, and the logs lose whatever was not synced.
+    PowerFailure,
     DrainAll,
 }
 
@@ -141,9 +145,14 @@ async fn inject(world: &WorkerRing<impl Workload>, fault: Fault, victim: &str) -
             ring.recreate_store();
             ring.advance(LEASE * 2).await;
         }
-        Fault::KillAll => {
+        Fault::KillAll | Fault::PowerFailure => {
             let names = world.names();
             join_all(names.iter().map(|name| world.crash(name))).await;
+
+            if fault == Fault::PowerFailure {
+                lose_unsynced_data(world.data_dir.path());
+            }
+
             restart(world, &names).await;
         }
         Fault::DrainAll => {
@@ -154,6 +163,23 @@ async fn inject(world: &WorkerRing<impl Workload>, fault: Fault, victim: &str) -
     }
 
     Ok(())
+}
+
+/// Cuts each node's log to the synced position that its lock file records, after a checksum.
+fn lose_unsynced_data(folder: &Path) {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+
+    for lock_file in paths.filter(|path| path.extension().is_some_and(|extension| extension == "lock")) {
+        let stamp = fs::read(&lock_file).unwrap();
+        let (_incarnation, _heartbeat, synced): (uuid::Uuid, u64, Option<(u64, u64)>) =
+            postcard::from_bytes(&stamp[8..]).unwrap();
+        let Some((number, bytes)) = synced else { continue };
+
+        // A node that has drained has no log.
+        if let Ok(log) = File::options().write(true).open(lock_file.with_extension(format!("{number}.log"))) {
+            log.set_len(bytes).unwrap();
+        }
+    }
 }
 
 async fn crash_unheard(world: &WorkerRing<impl Workload>, victim: &str) {

@@ -8,11 +8,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nats_ring::Ring;
 use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
 use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{TestRing, TestRingBuilder};
 use nats_ring::types::{Consistency, RandomSource};
+use nats_ring::{BoxError, Ring};
 use tokio_util::sync::CancellationToken;
 
 use faults::Fault;
@@ -21,6 +21,7 @@ pub(super) const LEASE: Duration = Duration::from_secs(2);
 pub(super) const KEYS: [&str; 4] = ["north", "east", "south", "west"];
 const PARTITIONS: u16 = 3;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(7);
+const ATTEMPTS_MAX: usize = 180;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) type Verdict = Result<(), String>;
@@ -66,7 +67,7 @@ pub(super) struct WorkerRing<W> {
     pub(super) is_stream_silent: Cell<bool>,
     entrances: RefCell<BTreeMap<String, Entrance>>,
     names_used: Cell<u32>,
-    _data_dir: tempfile::TempDir,
+    data_dir: tempfile::TempDir,
 }
 
 impl<W: Workload> WorkerRing<W> {
@@ -107,7 +108,7 @@ impl<W: Workload> WorkerRing<W> {
             is_stream_silent: Cell::new(false),
             entrances: RefCell::default(),
             names_used: Cell::new(0),
-            _data_dir: data_dir,
+            data_dir,
         }
     }
 
@@ -128,6 +129,12 @@ impl<W: Workload> WorkerRing<W> {
     pub(super) fn any_entrance(&self) -> Option<Entrance> {
         let name = self.choose(&self.names())?;
         Some(self.entrances.borrow()[&name].clone())
+    }
+
+    /// `None` if no node is running, or the chosen one ends first.
+    pub(super) async fn through_any_node<T>(&self, work: impl AsyncFnOnce(&Ring) -> T) -> Option<T> {
+        let entrance = self.any_entrance()?;
+        entrance.exited.run_until_cancelled(work(&entrance.node)).await
     }
 
     pub(super) async fn join(&self) {
@@ -163,4 +170,25 @@ impl<W: Workload> WorkerRing<W> {
         self.ring.advance(LEASE / 2).await;
         self.ring.settles_within(SETTLE_TIMEOUT).await.map_err(|unsettled| format!("the ring recovers: {unsettled}"))
     }
+}
+
+/// Repeats the attempt through any node, once a second.
+pub(super) async fn retry<T>(
+    ring: &WorkerRing<impl Workload>,
+    invariant: &str,
+    attempt: impl AsyncFn(&Ring) -> Result<T, BoxError>,
+) -> Result<T, String> {
+    let mut last_error = String::new();
+
+    for _ in 0..ATTEMPTS_MAX {
+        match ring.through_any_node(&attempt).await {
+            Some(Ok(value)) => return Ok(value),
+            Some(Err(error)) => last_error = error.to_string(),
+            None => {}
+        }
+
+        ring.ring.advance(Duration::from_secs(1)).await;
+    }
+
+    Err(format!("{invariant}: {last_error}"))
 }

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use super::framing::{Framing, RingKind};
 use crate::cache::strip_bom;
+use crate::state::FileSummary;
 
 /// Enough for the largest value with every byte escaped.
 const LINE_MAX_BYTES: u64 = 8 * 1024 * 1024;
@@ -21,6 +22,9 @@ pub(in crate::cli::backup) trait Record: Sized + Send + 'static {
 
     /// The size of its value, state or message body.
     fn value_bytes(&self) -> usize;
+
+    /// Adds what a ring must know of the record before the import begins.
+    fn summarize(&self, _line: u64, _summary: &mut FileSummary) {}
 }
 
 pub(in crate::cli::backup) struct NumberedRecord<R> {

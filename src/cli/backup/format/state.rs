@@ -1,4 +1,5 @@
-//! The records of a stateful ring: a key's state and timer, an unpublished message, or a partition's stream position.
+//! The records of a stateful ring: a key's state and timers, an unpublished message, a waiting send, or a partition's
+//! stream position.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -14,20 +15,23 @@ use super::framing::RingKind;
 use super::reader::Record;
 use crate::cache::{MAX_VALUE_BYTES, check_key};
 use crate::consumer::StreamOrigin;
-use crate::state::{KeyItem, OutgoingMessage, SourcePosition};
-use crate::types::RequestId;
+use crate::state::{
+    FileSummary, KeyItem, MessageId, NAMED_TIMERS_MAX, OutgoingMessage, SendItem, SourcePosition, TimerUpdate,
+    check_timer_name,
+};
+use crate::types::{RequestId, SharedSort};
 
-/// Appends the item's line. Its timer counts from `now`.
+const EXPECTED_FIELDS: &str =
+    r#"expected "key" with "state" or "timer_at" or "timers", "key" with "message" or "send", or "stream_position""#;
+
+/// Appends the item's line. Its timers count from `now`.
 pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &KeyItem, now: SystemTime) {
     out.extend_from_slice(br#"{"key":"#);
     write_json(out, key);
 
     match item {
         KeyItem::Entry { state, timer, timer_id } => {
-            if let Some(state) = state {
-                out.extend_from_slice(br#","state":"#);
-                write_json_text(out, state.as_bytes());
-            }
+            write_state(out, state.as_deref());
 
             if let Some(delay) = timer {
                 out.extend_from_slice(br#","timer_at":"#);
@@ -39,6 +43,11 @@ pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &Ke
                 write_json(out, &id.to_string());
             }
         }
+        KeyItem::TimedEntry { state, timers } => {
+            write_state(out, state.as_deref());
+            write_timers(out, timers, now);
+        }
+        KeyItem::Send(send) => write_send(out, send),
         KeyItem::Message { id, content } => {
             out.extend_from_slice(br#","message":{"id":"#);
             write_json(out, id);
@@ -56,6 +65,54 @@ pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &Ke
     }
 
     out.extend_from_slice(b"}\n");
+}
+
+fn write_state(out: &mut Vec<u8>, state: Option<&str>) {
+    if let Some(state) = state {
+        out.extend_from_slice(br#","state":"#);
+        write_json_text(out, state.as_bytes());
+    }
+}
+
+fn write_id(out: &mut Vec<u8>, id: Option<RequestId>) {
+    if let Some(id) = id {
+        out.extend_from_slice(br#","id":"#);
+        write_json(out, &id.to_string());
+    }
+}
+
+fn write_timers(out: &mut Vec<u8>, timers: &[TimerUpdate], now: SystemTime) {
+    out.extend_from_slice(br#","timers":["#);
+
+    for (index, TimerUpdate { name, delay, id }) in timers.iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+
+        out.extend_from_slice(br#"{"name":"#);
+        write_json(out, &name.as_deref());
+
+        out.extend_from_slice(br#","at":"#);
+        write_time(out, now + delay.unwrap_or_default());
+
+        write_id(out, *id);
+        out.push(b'}');
+    }
+
+    out.push(b']');
+}
+
+fn write_send(out: &mut Vec<u8>, send: &SendItem) {
+    out.extend_from_slice(if send.is_outgoing { br#","send":{"to":"# } else { br#","send":{"from":"# });
+    write_json(out, &*send.peer);
+    write_id(out, send.id);
+
+    out.extend_from_slice(br#","operation":"#);
+    write_json(out, &send.operation);
+
+    out.extend_from_slice(br#","body":"#);
+    write_bytes(out, &send.body);
+    out.push(b'}');
 }
 
 pub(in crate::cli::backup) fn write_position(
@@ -83,6 +140,10 @@ struct StateFields<'a> {
     encoding: Option<Encoding>,
     timer_at: Option<String>,
     timer_id: Option<String>,
+    #[serde(default)]
+    timers: Vec<TimerFields>,
+    #[serde(borrow)]
+    send: Option<SendFields<'a>>,
     #[serde(borrow)]
     message: Option<MessageFields<'a>>,
     stream_position: Option<SourcePosition>,
@@ -101,26 +162,77 @@ struct MessageFields<'a> {
     encoding: Option<Encoding>,
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TimerFields {
+    name: Option<String>,
+    at: String,
+    id: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SendFields<'a> {
+    from: Option<String>,
+    to: Option<String>,
+    id: Option<String>,
+    operation: String,
+    #[serde(borrow)]
+    body: &'a RawValue,
+    encoding: Option<Encoding>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::cli::backup) struct TimerRecord {
+    name: Option<Arc<str>>,
+    at: SystemTime,
+    id: Option<RequestId>,
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli::backup) enum StateRecord {
-    Entry { key: Bytes, state: Option<Arc<str>>, timer_at: Option<SystemTime>, timer_id: Option<RequestId> },
-    Message { key: Bytes, id: Option<String>, content: OutgoingMessage },
-    Position { position: SourcePosition, origin: Option<StreamOrigin> },
+    /// With its timers in the order in which they fire.
+    Entry {
+        key: Bytes,
+        state: Option<Arc<str>>,
+        timers: Vec<TimerRecord>,
+    },
+    Message {
+        key: Bytes,
+        id: Option<String>,
+        content: OutgoingMessage,
+    },
+    Send {
+        key: Bytes,
+        send: SendItem,
+    },
+    Position {
+        position: SourcePosition,
+        origin: Option<StreamOrigin>,
+    },
 }
 
 impl StateRecord {
-    /// The key and its item, with a timer that counts from `now`. `None` for a position.
-    pub(in crate::cli::backup) fn to_item(&self, now: SystemTime) -> Option<(Bytes, KeyItem)> {
-        match self {
-            Self::Entry { key, state, timer_at, timer_id } => {
-                let timer = timer_at.map(|time| time.duration_since(now).unwrap_or_default());
-                Some((key.clone(), KeyItem::Entry { state: state.clone(), timer, timer_id: *timer_id }))
+    /// The key and its item, with timers that count from `now`. `None` for a position.
+    pub(in crate::cli::backup) fn to_item(&self, line: u64, now: SystemTime) -> Option<(Bytes, KeyItem)> {
+        let (key, item) = match self {
+            Self::Entry { key, state, timers } => {
+                let update_of = |TimerRecord { name, at, id }: &TimerRecord| TimerUpdate {
+                    name: name.clone(),
+                    delay: Some(at.duration_since(now).unwrap_or_default()),
+                    id: *id,
+                };
+
+                (key, KeyItem::entry(state.clone(), timers.iter().map(update_of).collect()))
             }
-            Self::Message { key, id, content } => {
-                Some((key.clone(), KeyItem::Message { id: id.clone(), content: content.clone() }))
+            Self::Message { key, id, content } => (key, KeyItem::Message { id: id.clone(), content: content.clone() }),
+            Self::Send { key, send } => {
+                (key, KeyItem::Send(SendItem { position: MessageId::of_line(line), ..send.clone() }))
             }
-            Self::Position { .. } => None,
-        }
+            Self::Position { .. } => return None,
+        };
+
+        Some((key.clone(), item))
     }
 }
 
@@ -128,35 +240,34 @@ impl Record for StateRecord {
     const KIND: RingKind = RingKind::State;
 
     fn parse(line: &str, now: SystemTime) -> Result<Self, String> {
-        let StateFields { key, state, encoding, timer_at, timer_id, message, stream_position, origin } =
+        let StateFields { key, state, encoding, timer_at, timer_id, timers, send, message, stream_position, origin } =
             parse_object(line)?;
-        let has_entry = state.is_some() || timer_at.is_some();
+        let has_entry = state.is_some() || timer_at.is_some() || !timers.is_empty();
 
-        match (key, message, stream_position) {
-            (Some(key), None, None) if has_entry => Ok(Self::Entry {
+        match (key, has_entry, message, send, stream_position) {
+            (Some(key), true, None, None, None) => Ok(Self::Entry {
                 key: read_key(key)?,
                 state: state.map(|raw| read_state(raw, encoding)).transpose()?,
-                timer_at: timer_at.map(|time| read_time("timer_at", &time, now)).transpose()?,
-                timer_id: timer_id.as_deref().map(read_timer_id).transpose()?,
+                timers: read_timers(timer_at.map(|at| TimerFields { name: None, at, id: timer_id }), timers, now)?,
             }),
-            (Some(key), Some(MessageFields { id, subject, headers, body, encoding }), None) if !has_entry => {
+            (Some(key), false, Some(MessageFields { id, subject, headers, body, encoding }), None, None) => {
                 let body = read_bytes("body", body, encoding)?.into();
                 Ok(Self::Message { key: read_key(key)?, id, content: OutgoingMessage { subject, headers, body } })
             }
-            (None, None, Some(position)) if !has_entry => match position.partition.get() < position.partitions.get() {
+            (Some(key), false, None, Some(send), None) => {
+                Ok(Self::Send { key: read_key(key)?, send: read_send(send)? })
+            }
+            (None, false, None, None, Some(position)) => match position.partition.get() < position.partitions.get() {
                 true => Ok(Self::Position { position, origin }),
                 false => Err("field \"partition\" must be less than \"partitions\"".to_owned()),
             },
-            _ => {
-                Err("expected \"key\" with \"state\" or \"timer_at\", \"key\" with \"message\", or \"stream_position\""
-                    .to_owned())
-            }
+            _ => Err(EXPECTED_FIELDS.to_owned()),
         }
     }
 
     fn key(&self) -> Option<&[u8]> {
         match self {
-            Self::Entry { key, .. } | Self::Message { key, .. } => Some(key),
+            Self::Entry { key, .. } | Self::Message { key, .. } | Self::Send { key, .. } => Some(key),
             Self::Position { .. } => None,
         }
     }
@@ -165,9 +276,56 @@ impl Record for StateRecord {
         match self {
             Self::Entry { state, .. } => state.as_deref().map_or(0, str::len),
             Self::Message { content, .. } => content.body.len(),
+            Self::Send { send, .. } => send.body.len(),
             Self::Position { .. } => 0,
         }
     }
+
+    fn summarize(&self, line: u64, summary: &mut FileSummary) {
+        // With a fixed time, every run gets the same summary.
+        if let Some((key, item)) = self.to_item(line, SystemTime::UNIX_EPOCH) {
+            summary.add(&key, &item);
+        }
+    }
+}
+
+fn read_timers(
+    unnamed: Option<TimerFields>,
+    listed: Vec<TimerFields>,
+    now: SystemTime,
+) -> Result<Vec<TimerRecord>, String> {
+    if listed.iter().filter(|timer| timer.name.is_some()).count() > NAMED_TIMERS_MAX {
+        return Err(format!("field \"timers\": a key has at most {NAMED_TIMERS_MAX} named timers"));
+    }
+
+    let unnamed = unnamed.map(|fields| (fields, "timer_at", "timer_id"));
+    let listed = listed.into_iter().map(|fields| (fields, "at", "id"));
+    let mut timers = Vec::<TimerRecord>::new();
+
+    for (TimerFields { name, at, id }, time_field, id_field) in unnamed.into_iter().chain(listed) {
+        name.as_deref().map(check_timer_name).transpose()?;
+
+        if timers.iter().any(|other| other.name.as_deref() == name.as_deref()) {
+            return Err("field \"timers\": two timers have the same name, or none".to_owned());
+        }
+
+        let at = read_time(time_field, &at, now)?;
+        timers.push(TimerRecord { name: name.map(Arc::from), at, id: read_id(id_field, id)? });
+    }
+
+    timers.shared_sort_by_key(|timer| timer.at);
+    Ok(timers)
+}
+
+fn read_send(SendFields { from, to, id, operation, body, encoding }: SendFields<'_>) -> Result<SendItem, String> {
+    let is_outgoing = to.is_some();
+    let peer = from.xor(to).ok_or("field \"send\" needs either \"from\" or \"to\"")?;
+    check_key(peer.as_bytes()).map_err(|error| error.message)?;
+
+    let body = read_bytes("body", body, encoding)?.into();
+    let id = read_id("id", id)?;
+
+    Ok(SendItem { is_outgoing, peer: peer.into(), operation, body, id, position: MessageId::default() })
 }
 
 fn read_key(key: String) -> Result<Bytes, String> {
@@ -175,9 +333,9 @@ fn read_key(key: String) -> Result<Bytes, String> {
     Ok(key.into())
 }
 
-fn read_timer_id(text: &str) -> Result<RequestId, String> {
-    let number = u128::from_str_radix(text, 16).map_err(|_| "field \"timer_id\": expected 32 hexadecimal digits")?;
-    Ok(RequestId::from_u128(number))
+fn read_id(field: &str, text: Option<String>) -> Result<Option<RequestId>, String> {
+    let id = text.map(|text| u128::from_str_radix(&text, 16).map(RequestId::from_u128)).transpose();
+    id.map_err(|_| format!("field \"{field}\": expected 32 hexadecimal digits"))
 }
 
 fn read_state(raw: &RawValue, encoding: Option<Encoding>) -> Result<Arc<str>, String> {

@@ -69,7 +69,7 @@ fn rewritten_state(file: &str) -> String {
     let mut lines = Vec::new();
 
     for record in &records {
-        match (record, record.to_item(now())) {
+        match (record, record.to_item(1, now())) {
             (StateRecord::Position { position, origin }, _) => write_position(&mut lines, position, origin.as_ref()),
             (_, item) => {
                 let (key, item) = item.unwrap();

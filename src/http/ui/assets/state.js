@@ -8,7 +8,7 @@ const PAGE_KEYS = 100;
 const LISTED_KEYS_MAX = 5000;
 
 /** @typedef {{key: string, state_bytes: number, timer: number | null}} Summary */
-/** @typedef {{kind: string, name: string | null, sequence: number | null}} Cause */
+/** @typedef {{kind: string, name: string | null, peer?: string | null, sequence: number | null}} Cause */
 /** @typedef {Cause & {count: number, attempts: number, last_error: string | null, next_attempt: number}} Waiting */
 /** @typedef {Cause & {attempt: number, outcome: string, age: number, duration: number}} Turn */
 /** @typedef {{prefix: string, failing: boolean, keys: Summary[], cursor: string | null, isLoading: boolean}} Listing */
@@ -90,7 +90,12 @@ async function openState(key) {
 }
 
 /** @param {Cause} cause @returns {string} */
-const describeCause = ({ kind, sequence, name }) => [kind, sequence, name].filter((word) => word !== null).join(" ");
+function describeCause({ kind, sequence, name, peer }) {
+  const direction = kind === "outgoing" ? "to" : "from";
+  const otherEnd = peer ? `${direction} ${peer}` : null;
+
+  return [kind, sequence, name, otherEnd].filter((word) => word !== null).join(" ");
+}
 
 /** @param {Waiting} work @returns {Element} */
 function describeWaiting(work) {
@@ -121,8 +126,11 @@ function renderActivity(waiting, turns) {
 
 /** @param {string} text The response for one key. @returns {void} */
 function renderState(text) {
-  const { timer, pending_messages, waiting = [], turns = [] } = JSON.parse(text);
-  render("state-facts", facts({ Timer: describeTimer(timer), "Unpublished messages": number(pending_messages) }));
+  const { timer, timers = {}, pending_messages, waiting = [], turns = [] } = JSON.parse(text);
+  const named = Object.entries(timers).map(([name, seconds]) => [`Timer ${name}`, describeTimer(seconds)]);
+  const allTimers = { Timer: describeTimer(timer), ...Object.fromEntries(named) };
+
+  render("state-facts", facts({ ...allTimers, "Unpublished messages": number(pending_messages) }));
   renderActivity(waiting, turns);
 
   // The state is the last field. It is cut from the text, because parsing would round large numbers.
@@ -169,7 +177,7 @@ export function setUpState() {
   byId("state-delete").addEventListener("click", () => {
     byId("state-delete").hidden = true;
     byId("state-confirm").hidden = false;
-    render("state-result", "This deletes the key's state and timer, and cannot be undone.");
+    render("state-result", "This deletes the key's state and timers, and cannot be undone.");
     byId("state-close").focus();
   });
 }

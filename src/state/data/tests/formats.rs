@@ -12,8 +12,9 @@ use crate::state::data::imported::ImportStatus;
 use crate::state::data::partition::PartitionState;
 use crate::state::data::replies::{CallIdentity, request_id};
 use crate::state::data::rows::{self, MarkRow, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
+use crate::state::data::sends::SendRow;
 use crate::state::data::snapshot::SnapshotCursor;
-use crate::types::{DedupInfo, Epoch, RequestId, Time, Version};
+use crate::types::{DedupInfo, Epoch, PartitionId, RequestId, Time, Version};
 
 const GOLDEN: &str = include_str!("../../../../tests/vectors/formats/state.txt");
 const GOLDEN_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/state.txt");
@@ -48,6 +49,7 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
     let key = || Arc::<str>::from("k");
     let version = Version { epoch: Epoch::new(4), sequence: 17 };
     let id = MessageId { version, index: 1 };
+    let partition = PartitionId::new(3);
     let headers = vec![("A".to_owned(), "b".to_owned())];
     let content = OutgoingMessage { subject: "e.x".to_owned(), headers, body: Bytes::from("hi") };
     let position = r#"{"selection":5,"version":[4,17],"generation":1,"newest_nanos":70,
@@ -83,6 +85,16 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ),
         ("origin", vec![Row::Origin(super::origin())]),
         ("timer-with-id", vec![Row::Timer { key: key(), timer: Some(TimerRow { remaining_ms: 1, identity }) }]),
+        ("named-timer", vec![Row::timer(&key(), Some("n".into()), Some(TimerRow { remaining_ms: 1, identity }))]),
+        (
+            "send-outgoing",
+            vec![Row::Send(SendRow::Outgoing { target: partition, position: id, send: super::send().into() })],
+        ),
+        ("send-delivered", vec![Row::Send(SendRow::Delivered { target: partition, through: id })]),
+        ("send-received", vec![Row::Send(SendRow::Received { position: id, send: super::send().into() })]),
+        ("send-mark", vec![Row::Send(SendRow::Mark { source: partition, through: id })]),
+        ("send-finished", vec![Row::Send(SendRow::Finished { key: key(), position: id })]),
+        ("sends-discarded", vec![Row::Send(SendRow::Discarded { key: key() })]),
     ]
 }
 

@@ -9,12 +9,13 @@ use serde_json::json;
 
 use crate::service::ReplicatedChange;
 use crate::state::data::change::{FinishedTurn, PlannedChange};
+use crate::state::data::due::AttemptQueue;
 use crate::state::data::partition::PartitionState;
-use crate::state::data::rows::{self, OutgoingMessage, ReplyRow, Row};
+use crate::state::data::rows::{self, MessageId, OutgoingMessage, ReplyRow, Row};
+use crate::state::data::sends::{KeySend, SendRow};
 use crate::state::data::snapshot::SnapshotCursor;
-use crate::state::data::timers::TimerQueue;
-use crate::state::turn::{TurnEffects, Update};
-use crate::types::{Epoch, RandomSource, RequestId, Time, Version};
+use crate::state::turn::{TimerUpdate, TurnEffects, Update};
+use crate::types::{Epoch, PartitionId, RandomSource, RequestId, Time, Version};
 
 const GENERATED_MAX_BYTES: u64 = u64::MAX;
 
@@ -40,6 +41,7 @@ impl Owner {
                 vec![Row::Position(serde_json::from_value(position).unwrap())]
             }
             _ if self.rng.hits(0.02) => vec![Row::Origin(super::origin())],
+            _ if self.rng.hits(0.3) => self.draw_delivery(version),
             _ => PlannedChange::of(self.draw_turn(), &self.data, version).rows,
         };
 
@@ -51,15 +53,18 @@ impl Owner {
 
     fn draw_turn(&self) -> FinishedTurn {
         let rng = &self.rng;
+        let key = self.draw_key();
         let message = OutgoingMessage { subject: "x".to_owned(), headers: Vec::new(), body: Bytes::from("body") };
 
         let effects = TurnEffects {
             state: self.draw_update(Arc::from(rng.number().to_string())),
-            timer: self.draw_update(Duration::from_millis(3_600_000 + rng.up_to(1000))),
+            timers: (0..rng.up_to(2)).map(|_| self.draw_timer()).collect(),
+            cancels_named_timers: rng.hits(0.1),
+            finished_send: self.data.sends.next_for(&key),
+            discards_sends: rng.hits(0.1),
             messages: vec![message; rng.up_to(2) as usize],
             discards_messages: rng.hits(0.1),
-            timer_id: rng.hits(0.5).then(|| RequestId::generate(rng)),
-            skipped_message: None,
+            ..TurnEffects::default()
         };
 
         let id =
@@ -67,11 +72,42 @@ impl Owner {
         let reply = ReplyRow { id, fingerprint: 1, age_ms: 0, remaining_ms: 3_600_000, outcome: Ok(Box::from(*b"1")) };
 
         FinishedTurn {
-            key: format!("key-{}", rng.up_to(20)).into(),
+            key,
+            sends: (0..rng.up_to(1)).map(|_| (self.draw_partition(), self.draw_send())).collect(),
             effects,
             reply: rng.hits(0.7).then_some(reply),
             mark: self.data.applied.mark_for(&rng.up_to(60).to_string(), self.data.version().sequence + 1, 0),
         }
+    }
+
+    fn draw_key(&self) -> Arc<str> {
+        format!("key-{}", self.rng.up_to(20)).into()
+    }
+
+    fn draw_partition(&self) -> PartitionId {
+        PartitionId::new(self.rng.up_to(3) as u16)
+    }
+
+    fn draw_timer(&self) -> TimerUpdate {
+        TimerUpdate {
+            name: self.rng.hits(0.5).then(|| "a".into()),
+            delay: self.rng.hits(0.7).then(|| Duration::from_millis(3_600_000 + self.rng.up_to(1000))),
+            id: self.rng.hits(0.5).then(|| RequestId::generate(&self.rng)),
+        }
+    }
+
+    fn draw_send(&self) -> Arc<KeySend> {
+        Arc::new(KeySend { from: self.draw_key(), to: self.draw_key(), ..super::send() })
+    }
+
+    fn draw_delivery(&self, version: Version) -> Vec<Row> {
+        let position = MessageId { version, index: 0 };
+
+        vec![
+            Row::Send(SendRow::Received { position, send: self.draw_send() }),
+            Row::Send(SendRow::Mark { source: self.draw_partition(), through: position }),
+            Row::Send(SendRow::Delivered { target: self.draw_partition(), through: position }),
+        ]
     }
 
     fn draw_u128(&self) -> u128 {
@@ -94,7 +130,7 @@ fn replies(data: &PartitionState, now: Time) -> BTreeMap<RequestId, ReplyRow> {
 
 /// Takes a snapshot with changes between its chunks, and returns the replica that results.
 fn full_sync(owner: &mut Owner) -> PartitionState {
-    let chunk_bytes = 100 + owner.rng.up_to(400) as usize;
+    let chunk_bytes = 128 + owner.rng.up_to(400) as usize;
     let mut replica = PartitionState::default();
     let mut changes = Vec::new();
     let mut cursor = SnapshotCursor::START;
@@ -133,9 +169,12 @@ fn a_snapshot_taken_during_changes_plus_those_changes_equals_the_owners_data() {
         assert_eq!(replies(&replica, *now), replies(data, *now), "seed {seed}");
         assert_eq!(replica.usage(), data.usage(), "seed {seed}");
         assert_eq!(replica.bytes(), data.bytes(), "seed {seed}");
-        assert_eq!(replica.timers.len(), data.timers.len(), "seed {seed}");
+        assert_eq!(replica.timer_count(), data.timer_count(), "seed {seed}");
+        assert_eq!(replica.sends.outgoing(), data.sends.outgoing(), "seed {seed}");
+        assert_eq!(replica.sends.marks(), data.sends.marks(), "seed {seed}");
+        assert!(replica.sends.inbox().keys().eq(data.sends.inbox().keys()), "seed {seed}");
 
-        let next_timer = |data: &PartitionState| data.timers.next_attempt_at(TimerQueue::FirstAttempts);
+        let next_timer = |data: &PartitionState| data.timers.next_attempt_at(AttemptQueue::FirstAttempts);
         assert_eq!(next_timer(&replica), next_timer(data), "seed {seed}");
     }
 }

@@ -166,7 +166,7 @@ impl RepairCase {
         Self {
             operation: "hold",
             body: json!({ "seat": "A2", "customer": "bob" }),
-            repaired: json!({ "A1": { "customer": "ann", "held_until": null } }),
+            repaired: json!({ "A1": { "customer": "ann", "is_sold": true } }),
             reply: json!({ "held_for": 600.0 }),
         }
     }

@@ -7,6 +7,7 @@ mod failing_handlers;
 mod faults;
 mod fixture;
 mod operators;
+mod sends;
 mod stream_controls;
 mod streams;
 mod stuck_keys;

@@ -20,7 +20,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         extra = (CONTROL / "operations").read_text().split() if (CONTROL / "operations").exists() else []
-        offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"]}
+        offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"], "internal": ["hidden"]}
 
         self.respond(503 if (CONTROL / "down").exists() else 200, json.dumps(offered))
 
@@ -31,6 +31,8 @@ class Handler(BaseHTTPRequestHandler):
 
         if self.path == "/timer" and turn["state"] == "poison":
             os._exit(1)
+        elif self.path == "/call/hidden" or "name" in turn:
+            self.respond(200, json.dumps({"state": {**turn, "trace": self.headers["traceparent"]}}))
         elif self.path == "/timer":
             self.respond(200, json.dumps({"state": (turn["state"] or 0) + 1000}))
         elif self.path == "/call/echo":

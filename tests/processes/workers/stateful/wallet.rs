@@ -21,7 +21,9 @@ const WALLETS: usize = 12;
 const DEPOSIT: i64 = 1000;
 const CALLERS: usize = 6;
 const TRANSFERS_PER_FAULT: usize = 60;
-const SHORT_WINDOW: Duration = Duration::from_secs(1);
+/// Longer than every lease, hold and request timeout.
+const LONG_OUTAGE: Duration = Duration::from_secs(11);
+const FLAGS: &str = "--worker-timeout 20s --consistency quorum --pass-status";
 const FLAKY_WALLET: &str =
     "python3 -m uvicorn --no-access-log --port $PORT --app-dir ../../tests/processes/workers/apps flaky_wallet:app";
 
@@ -134,11 +136,7 @@ impl Bank {
 
     async fn start_nodes(&self, ring: &mut StatefulRing, names: &[&str]) {
         for name in names {
-            let flags = format!(
-                "--partitions 8 --worker-timeout 20s --consistency quorum --pass-status --data-dir {} \
-                 --consume TRANSFERS --message-key json:to --publish transfers.>",
-                ring.folder_of(name).display()
-            );
+            let flags = format!("--partitions 8 {FLAGS} --data-dir {}", ring.folder_of(name).display());
 
             ring.spawn(name, &flags, FLAKY_WALLET);
         }
@@ -161,32 +159,78 @@ impl Bank {
         ring.cluster.nodes.iter().for_each(|node| signal_worker(node, Signal::TERM));
 
         self.wait_for_transfers().await;
-        self.stop_beyond_the_duplicate_window(ring).await;
+        join_all(ring.cluster.nodes.iter().map(|node| node.drain(LIMIT))).await;
+        self.start_nodes(ring, &["w1", "w2", "w3"]).await;
 
         self.wait_for_transfers().await;
+        self.crash_all_for_long(ring).await;
+
+        self.wait_for_transfers().await;
+        export_with_sends(ring).await;
         self.is_closed.set(true);
     }
 
-    async fn stop_beyond_the_duplicate_window(&self, ring: &mut StatefulRing) {
-        let window = SHORT_WINDOW.as_nanos() as u64;
-        let config = json!({ "name": "TRANSFERS", "subjects": ["transfers.*"], "duplicate_window": window });
-        ring.billing.api("STREAM.UPDATE.TRANSFERS", config).await;
+    async fn crash_all_for_long(&self, ring: &mut StatefulRing) {
+        ring.cluster.nodes.iter().for_each(|node| node.signal(Signal::STOP));
+        ring.cluster.nodes.iter().for_each(NodeProcess::kill9);
 
-        join_all(ring.cluster.nodes.iter().map(|node| node.drain(LIMIT))).await;
-
-        let stopped_at = Instant::now();
-        until("the window has passed", || stopped_at.elapsed() > SHORT_WINDOW * 2).await;
+        let crashed_at = Instant::now();
+        until("the outage is over", || crashed_at.elapsed() > LONG_OUTAGE).await;
         self.start_nodes(ring, &["w1", "w2", "w3"]).await;
     }
 }
 
+fn backup_path(ring: &StatefulRing) -> String {
+    ring.folder_of("files").join("bank.jsonl").display().to_string()
+}
+
+/// The money in an export's wallets, and in its sends.
+async fn exported_money(ring: &StatefulRing, path: &str, flags: &str) -> (i64, i64) {
+    ring.billing.run(&format!("export {path} {flags}"), 0).await;
+
+    let parse = |json: &str| serde_json::from_str::<serde_json::Value>(json).unwrap();
+    let records = Vec::from_iter(std::fs::read_to_string(path).unwrap().lines().map(parse));
+    let balances = records.iter().filter_map(|record| record["state"]["balance"].as_i64());
+    let credits = records.iter().filter_map(|record| parse(record["send"]["body"].as_str()?)["amount"].as_i64());
+
+    (balances.sum(), credits.sum())
+}
+
+async fn export_with_sends(ring: &StatefulRing) {
+    eventually(LIMIT, "an export has a send in transit", || async {
+        let (in_wallets, in_sends) = exported_money(ring, &backup_path(ring), "").await;
+        assert_eq!(in_wallets + in_sends, DEPOSIT * WALLETS as i64);
+
+        (in_sends > 0).then_some(()).ok_or("none")
+    })
+    .await;
+}
+
+async fn restore_with_other_partitions(ring: &mut StatefulRing) {
+    let path = backup_path(ring);
+    assert!(ring.billing.run(&format!("import {path}"), 11).await.contains("import into a new ring"));
+
+    ring.cluster.nodes.iter().for_each(NodeProcess::kill9);
+    let node = ring.spawn("t1", "--platform target --partitions 3 --lease 10s --worker-timeout 20s", FLAKY_WALLET);
+    node.wait_ready(LIMIT).await;
+
+    for report in ["skipped 0", "imported 0"] {
+        assert!(ring.billing.run(&format!("import {path} --platform target --overwrite"), 0).await.contains(report));
+
+        eventually(LIMIT, "all money is in the wallets", || async {
+            let money = exported_money(ring, &format!("{path}.restored"), "--platform target").await;
+            (money == (DEPOSIT * WALLETS as i64, 0)).then_some(()).ok_or(format!("{money:?}"))
+        })
+        .await;
+    }
+}
+
 #[tokio::test]
-async fn balances_are_exact_through_exceptions_a_join_a_crash_a_deploy_and_a_long_stop() {
+async fn balances_are_exact_through_exceptions_a_join_a_crash_a_deploy_outages_and_a_restore() {
     require_frameworks();
 
     let mut ring = StatefulRing::new().await;
     let bank = Bank::default();
-    ring.billing.add_stream("TRANSFERS", json!({})).await;
     bank.start_nodes(&mut ring, &["w1", "w2"]).await;
 
     for wallet in 0..WALLETS {
@@ -200,7 +244,6 @@ async fn balances_are_exact_through_exceptions_a_join_a_crash_a_deploy_and_a_lon
         ring.wait_for_state("w1", &wallet.to_string(), json!({ "balance": balance })).await;
     }
 
-    let stream = ring.billing.api("STREAM.INFO.TRANSFERS", serde_json::Value::Null).await;
-    assert_eq!(stream["state"]["messages"], bank.transfers.get());
     assert!(bank.exceptions.get() > 0);
+    restore_with_other_partitions(&mut ring).await;
 }

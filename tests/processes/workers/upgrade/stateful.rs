@@ -42,6 +42,7 @@ tests_from!(
     from_0_5,
     V0_5,
     [
+        sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded,
         the_release_runs_a_ring_that_this_version_has_restored,
         this_version_recovers_from_the_releases_snapshots_and_log,
         the_release_recovers_from_this_versions_snapshots_and_log,
@@ -369,4 +370,49 @@ async fn a_rolling_upgrade_and_rollback_keeps_exact_totals(release: Release) {
     for key in 0..KEYS {
         wait_for_state(&nodes[0], &format!("calls-{key}"), json!(rounds.get())).await;
     }
+}
+
+async fn sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded(release: Release) {
+    const FLAGS: &str = "--partitions 4 --lease 30s";
+
+    let fixture = StatefulFixture::new().await;
+    let old = fixture.start(&release.program(), FLAGS).await;
+    let new = NodeProcess::spawn_command("w2", fixture.command(Path::new(PROGRAM), "w2", FLAGS));
+    settled(&[&old, &new]).await;
+
+    let url = new.url("/v1/call/respond").await;
+    let respond = async |key: &str, response: &Value| {
+        Http::new().post(&url, &json!({ "key": key, "response": response })).await.unwrap()
+    };
+
+    let with_send = json!({ "state": 100, "send": [{ "key": "target", "operation": "add" }] });
+    let with_timer = json!({ "state": 100, "timers": { "remind": 60 } });
+    let mut causes = std::collections::BTreeSet::new();
+
+    for key in (0..12).map(|number| format!("k{number}")) {
+        for response in [&with_send, &with_timer] {
+            let error = respond(&key, response).await.text();
+            let known = ["unknown field", "0.6 or later on all nodes; upgrade w1"];
+
+            causes.insert(known.into_iter().find(|cause| error.contains(cause)).unwrap_or_else(|| panic!("{error}")));
+        }
+
+        // Cancelling timers writes nothing that the release cannot replicate.
+        respond(&key, &json!({ "clear": ["timers", "timer:remind"] })).await;
+        assert_eq!(fixture.add(&key, "first").await, 1);
+    }
+
+    assert_eq!(causes.len(), 2);
+    drain(&old).await;
+
+    eventually(LIMIT, "the turn can send", || async {
+        let answer = respond("k0", &with_send).await;
+        (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
+    })
+    .await;
+    wait_for_state(&new, "target", json!(1)).await;
+
+    let arguments = format!("export {}", fixture.path("inconsistent.jsonl"));
+    let export = NodeProcess::spawn_command("export", fixture.billing.command_of(&release.program(), &arguments));
+    export.wait_log("export it with 0.6 or later", LIMIT).await;
 }

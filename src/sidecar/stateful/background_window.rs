@@ -1,45 +1,45 @@
-//! Limits the timers that run at once to what the worker can take.
+//! Limits the timers and sends that run at once to what the worker can take.
 //!
-//! Many timers can become due together, and a server with one thread queues whatever it is sent. Calls would wait
-//! behind that queue, and timers at its end would time out. The health check shows how long the queue is.
+//! Many of them can become due together, and a server with one thread queues whatever it is sent. Calls would wait
+//! behind that queue, and turns at its end would time out. The health check shows how long the queue is.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The size while few timers are running.
+/// The size while few turns are running.
 const IDLE_SIZE: usize = 4;
 
-pub(super) struct TimerWindow {
+pub(super) struct BackgroundWindow {
     size: AtomicUsize,
     running: AtomicUsize,
-    /// The most timers that have run at once since the last adjustment.
+    /// The most turns that have run at once since the last adjustment.
     peak: AtomicUsize,
 }
 
-/// Counts a timer as running until it is dropped.
-pub(super) struct RunningTimer<'a>(&'a TimerWindow);
+/// Counts a turn as running until it is dropped.
+pub(super) struct WindowEntry<'a>(&'a BackgroundWindow);
 
-impl Drop for RunningTimer<'_> {
+impl Drop for WindowEntry<'_> {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Default for TimerWindow {
+impl Default for BackgroundWindow {
     fn default() -> Self {
         Self { size: AtomicUsize::new(IDLE_SIZE), running: AtomicUsize::new(0), peak: AtomicUsize::new(0) }
     }
 }
 
-impl TimerWindow {
+impl BackgroundWindow {
     pub(super) fn size(&self) -> usize {
         self.size.load(Ordering::Relaxed)
     }
 
-    pub(super) fn enter(&self) -> RunningTimer<'_> {
+    pub(super) fn enter(&self) -> WindowEntry<'_> {
         let running = self.running.fetch_add(1, Ordering::Relaxed) + 1;
         self.peak.fetch_max(running, Ordering::Relaxed);
 
-        RunningTimer(self)
+        WindowEntry(self)
     }
 
     /// Called after each health check. Grows only as far as the window is used, so that a burst starts small.
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn the_window_doubles_while_it_is_full_and_halves_under_congestion() {
-        let window = TimerWindow::default();
+        let window = BackgroundWindow::default();
         let size_after = |timers: usize, is_congested| {
             drop(Vec::from_iter((0..timers).map(|_| window.enter())));
             window.adjust(is_congested);

@@ -1,0 +1,167 @@
+//! The requests of `nats-ring export` and `import`. Each method makes one round of calls, and the caller retries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::export::{
+    CENSUS_OPERATION, EXPORT_OPERATION, ExportRequest, ExportResponse, HOLD_OPERATION, HoldRequest, PageDetails,
+    StateCensus, StateCursor, StreamProgress,
+};
+use super::import::{BEGIN_IMPORT_OPERATION, FINISH_IMPORT_OPERATION, ImportDetails, ImportStart};
+use super::plan::ImportPlan;
+use super::records::{IMPORT_OPERATION, ImportRequest, RecordDetails};
+use crate::rpc::{CallError, Caller, OneCall, Resend};
+use crate::service::ServiceError;
+use crate::state::client::StateClient;
+use crate::state::data::frozen::KeyItem;
+use crate::state::data::imported::SourcePosition;
+use crate::state::data::sends::SendMarks;
+use crate::state::inspection::{decode, decode_extended, encode};
+use crate::types::{KeyHash, PartitionCount, PartitionId};
+
+/// A request has this many positions and lanes at most, unless one position has more lanes.
+const REQUEST_MAX_LANES: usize = 1024;
+
+pub(crate) struct StateBackupClient {
+    caller: Arc<dyn Caller>,
+    client: StateClient,
+    pub(super) timeout: Duration,
+    /// The key by which each partition is addressed.
+    partition_keys: Vec<String>,
+}
+
+impl StateBackupClient {
+    pub(crate) fn new(caller: Arc<dyn Caller>, timeout: Duration) -> Result<Self, ServiceError> {
+        let client = StateClient::new(Arc::clone(&caller)).with_timeout(timeout);
+        let partition_keys = client.key_per_partition()?;
+
+        Ok(Self { caller, client, timeout, partition_keys })
+    }
+
+    pub(crate) async fn census(&self, partition: PartitionId, prefix: &str) -> Result<StateCensus, CallError> {
+        let response =
+            self.client.request(self.key_of(partition), CENSUS_OPERATION, encode(&prefix)?, Resend::Read).await?;
+        let (census, has_received_sends) = decode_extended(&response)?;
+
+        Ok(StateCensus { has_received_sends, ..census })
+    }
+
+    pub(super) async fn hold(&self, partition: PartitionId, request: HoldRequest) -> Result<SendMarks, CallError> {
+        self.client.call(self.key_of(partition), HOLD_OPERATION, encode(&request)?, Resend::Read).await
+    }
+
+    pub(super) fn partition_of(&self, key: &str) -> Option<PartitionId> {
+        self.caller.partition_of(key.as_bytes())
+    }
+
+    /// The request for the first page freezes the partition, and also returns its marks.
+    pub(crate) async fn export_page(
+        &self,
+        partition: PartitionId,
+        census: StateCensus,
+        prefix: &str,
+        after: Option<StateCursor>,
+        max_bytes: usize,
+    ) -> Result<(ExportResponse, SendMarks), CallError> {
+        let request = ExportRequest { census, prefix: prefix.to_owned(), after, max_bytes };
+        let knows_sends = Some(true);
+        let payload = encode(&(request, knows_sends))?;
+        let encoded = self.client.request(self.key_of(partition), EXPORT_OPERATION, payload, Resend::Read).await?;
+
+        let (mut response, details) = decode_extended(&encoded)?;
+        let PageDetails { origin, timers, marks } =
+            details.unwrap_or(PageDetails { origin: census.ring, ..PageDetails::default() });
+
+        if let ExportResponse::Page { progress, items, .. } = &mut response {
+            progress.iter_mut().for_each(|progress| progress.origin = origin);
+            items.iter_mut().zip(timers).for_each(|((_, item), id)| item.set_timer_id(id));
+        }
+
+        Ok((response, marks))
+    }
+
+    /// Stores items of distinct keys with one message per owner. A result is false if the key keeps what it has.
+    pub(crate) async fn import(
+        &self,
+        plan: &ImportPlan,
+        items: impl Iterator<Item = (Bytes, KeyItem)>,
+        overwrite: bool,
+    ) -> Result<Vec<Result<bool, CallError>>, ServiceError> {
+        let fingerprint = plan.file.has_sends.then_some(plan.id.fingerprint);
+
+        let call = |(key, item)| {
+            let details = RecordDetails { timer_id: KeyItem::timer_id(&item), fingerprint };
+            let payload = encode(&(ImportRequest { item, overwrite }, Some(details)))?;
+            let operation = IMPORT_OPERATION.to_owned();
+
+            Ok(OneCall { key, partition: None, operation, payload, resend: Resend::Once(None) })
+        };
+
+        let calls = items.map(call).collect::<Result<_, ServiceError>>()?;
+        let replies = self.caller.call_many(calls, self.timeout).await;
+
+        Ok(replies.into_iter().map(|reply| Ok(decode(&reply?.payload)?)).collect())
+    }
+
+    /// Tells a partition that the import begins, and gives it the file's stream positions. Returns false if it will give
+    /// messages other turn IDs than the exported ring did.
+    pub(crate) async fn begin_import(&self, partition: PartitionId, plan: &ImportPlan) -> Result<bool, CallError> {
+        if !plan.begins {
+            return Ok(true);
+        }
+
+        let sources = &plan.file.positions;
+        let start = SourcePosition::common_start(sources);
+        let details = ImportDetails { origin: plan.file.origin.clone(), has_sends: plan.file.has_sends };
+
+        let most_lanes = sources.iter().map(|source| source.lanes.len()).max().unwrap_or(0);
+        let sources_per_request = (REQUEST_MAX_LANES / (1 + most_lanes)).max(1);
+        let without_sources = sources.is_empty().then_some(&[][..]);
+        let mut keeps_ids = false;
+
+        for part in sources.chunks(sources_per_request).chain(without_sources) {
+            let import = ImportStart { id: plan.id.clone(), start: start.clone(), sources: part.to_vec() };
+            let payload = encode(&(import, Some(&details)))?;
+            let key = self.key_of(partition);
+
+            let response = self.client.request(key, BEGIN_IMPORT_OPERATION, payload, Resend::Once(None)).await?;
+            let ((), has_origin) = decode_extended(&response)?;
+            keeps_ids = has_origin == Some(true) || part.is_empty();
+        }
+
+        Ok(keeps_ids)
+    }
+
+    pub(crate) async fn finish_import(&self, partition: PartitionId, plan: &ImportPlan) -> Result<(), CallError> {
+        if !plan.finishes(partition) {
+            return Ok(());
+        }
+
+        self.client.call(self.key_of(partition), FINISH_IMPORT_OPERATION, encode(&plan.id)?, Resend::Once(None)).await
+    }
+
+    fn key_of(&self, partition: PartitionId) -> &str {
+        &self.partition_keys[partition.index()]
+    }
+}
+
+impl StreamProgress {
+    pub(crate) fn into_source(
+        self,
+        partition: PartitionId,
+        partitions: PartitionCount,
+        key_hash: KeyHash,
+    ) -> SourcePosition {
+        SourcePosition {
+            partition,
+            partitions,
+            key_hash,
+            selection: self.position.selection(),
+            sequence: self.position.through(),
+            time_ns: self.position.newest_nanos(),
+            lanes: self.lanes,
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The owner's side of the first and last step of `nats-ring import`. Between them, a partition is *importing*: it does
+//! not consume, fires no timers, and passes, accepts and runs no sends.
+
+use serde::{Deserialize, Serialize};
+
+use super::export::StateCensus;
+use crate::consumer::{StreamOrigin, StreamPosition};
+use crate::service::{Grant, ServiceError};
+use crate::state::data::imported::{ImportStatus, SourcePosition};
+use crate::state::data::partition::PartitionState;
+use crate::state::data::rows::Row;
+use crate::state::durability;
+use crate::state::executor::{TurnExecutor, UncommittedOutcome};
+use crate::state::inspection::encode;
+use crate::types::guard::{self, Guard};
+
+/// Takes an `ImportStart`, extended by `ImportDetails`. The empty response is extended by whether the partition has
+/// that origin now.
+pub(super) const BEGIN_IMPORT_OPERATION: &str = "$import-positions";
+/// Takes an `ImportId`, once all records of that import are stored.
+pub(super) const FINISH_IMPORT_OPERATION: &str = "$finish-import";
+/// The fingerprint of every file without sends and stream positions. Any other file may follow it.
+pub(super) const PLAIN_FILE: u64 = 0;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ImportId {
+    /// A hash of all selected records if they include sends, and otherwise of the stream positions.
+    pub(super) fingerprint: u64,
+    pub(super) prefix: String,
+}
+
+impl ImportId {
+    /// Fails if the partition does not accept this import.
+    pub(super) fn check_accepted(&self, has_sends: bool, census: &StateCensus) -> Result<(), &'static str> {
+        let earlier_fingerprint = census.import_fingerprint.filter(|earlier| *earlier != PLAIN_FILE);
+        let is_repeat = earlier_fingerprint == Some(self.fingerprint);
+
+        if has_sends && !is_repeat && !census.is_unused() {
+            return Err(
+                "the file has sends, which could take effect twice in a ring that is in use; import into a new \
+                        ring that runs without --consume, or keep only the states with jq -c 'select(has(\"state\"))'",
+            );
+        }
+
+        if census.has_consumed {
+            return Err(
+                "the file has stream positions, but the ring has begun to consume a stream, so messages would \
+                        be skipped or applied twice; import into a new ring that runs without --consume",
+            );
+        }
+
+        if earlier_fingerprint.is_some() && !is_repeat {
+            return Err("the ring has the sends or stream positions of another export; import into a new ring");
+        }
+
+        Ok(())
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ImportStart {
+    pub(super) id: ImportId,
+    pub(super) start: StreamPosition,
+    pub(super) sources: Vec<SourcePosition>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ImportDetails {
+    pub(super) origin: Option<StreamOrigin>,
+    pub(super) has_sends: bool,
+}
+
+/// Fails unless the partition has begun to import the file.
+fn status_of<'a>(data: &'a PartitionState, grant: &Grant, fingerprint: u64) -> Result<&'a ImportStatus, ServiceError> {
+    let status = data.applied.import_status.as_ref().filter(|status| status.fingerprint == fingerprint);
+
+    status.ok_or_else(|| {
+        ServiceError::bad_request(format!("partition {} has lost data during the import; repeat it", grant.partition))
+    })
+}
+
+/// Whether the partition ignores this file with sends, because they may have taken effect.
+pub(super) fn has_imported(data: &PartitionState, grant: &Grant, fingerprint: u64) -> Result<bool, ServiceError> {
+    Ok(status_of(data, grant, fingerprint)?.unfinished_prefixes.is_empty() && guard::holds(Guard::ImportOnce))
+}
+
+pub(super) fn begin(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    ImportStart { id, start, sources }: ImportStart,
+    ImportDetails { origin, has_sends }: ImportDetails,
+    consumes: bool,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let held = executor.store.owned(grant)?;
+    let census = StateCensus::of(&held, grant, "", consumes);
+    id.check_accepted(has_sends, &census).map_err(ServiceError::bad_request)?;
+
+    if has_sends && has_imported(&held.data, grant, id.fingerprint) == Ok(true) {
+        return Ok(UncommittedOutcome { outcome: encode(&Some(true)), version: census.version });
+    }
+
+    let earlier = status_of(&held.data, grant, id.fingerprint);
+    let mut unfinished_prefixes = earlier.map(|status| status.unfinished_prefixes.clone()).unwrap_or_default();
+    unfinished_prefixes.insert(id.prefix);
+
+    let own_id = held.origin_id(grant);
+    drop(held);
+
+    let status = ImportStatus { fingerprint: id.fingerprint, unfinished_prefixes };
+    let mut rows = vec![Row::ImportStatus(status)];
+    rows.extend((!sources.is_empty()).then_some(Row::Position(start)));
+    rows.extend(sources.into_iter().map(Row::ImportedPosition));
+
+    let has_origin = match origin {
+        Some(origin) if origin.id == own_id => true,
+        Some(origin) if executor.has_portable_ids() => {
+            rows.push(Row::Origin(origin));
+            true
+        }
+        _ => false,
+    };
+
+    Ok(UncommittedOutcome { outcome: encode(&Some(has_origin)), ..commit(executor, grant, rows)? })
+}
+
+pub(super) fn finish(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    id: &ImportId,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let mut status = status_of(&executor.store.owned(grant)?.data, grant, id.fingerprint)?.clone();
+
+    status.unfinished_prefixes.retain(|prefix| !prefix.starts_with(&id.prefix));
+    commit(executor, grant, vec![Row::ImportStatus(status)])
+}
+
+fn commit(executor: &TurnExecutor, grant: &Grant, rows: Vec<Row>) -> Result<UncommittedOutcome, ServiceError> {
+    durability::check_replicas(grant, executor.commit_rule)?;
+
+    executor.store.commit_rows(grant, rows).map(UncommittedOutcome::empty)
+}

@@ -1,0 +1,85 @@
+//! Decides which partitions must know of an import, and whether the ring accepts it. Does no I/O.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::export::StateCensus;
+use super::import::{ImportId, PLAIN_FILE};
+use crate::consumer::StreamOrigin;
+use crate::state::data::frozen::KeyItem;
+use crate::state::data::imported::SourcePosition;
+use crate::state::inspection::encode;
+use crate::types::PartitionId;
+
+/// Describes the selected records of a file.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FileSummary {
+    /// In the order of their partitions.
+    pub(crate) positions: Vec<SourcePosition>,
+    pub(crate) origin: Option<StreamOrigin>,
+    /// Of the records with a key, including the positions of sends.
+    hash: u64,
+    pub(super) has_sends: bool,
+    has_timers: bool,
+    has_named_timers: bool,
+}
+
+impl FileSummary {
+    pub(crate) fn add(&mut self, key: &[u8], item: &KeyItem) {
+        self.hash = xxh3_64(&encode(&(self.hash, key, item)).unwrap_or_default());
+
+        self.has_sends |= matches!(item, KeyItem::Send(_));
+        self.has_named_timers |= matches!(item, KeyItem::TimedEntry { .. });
+        self.has_timers |= matches!(item, KeyItem::TimedEntry { .. } | KeyItem::Entry { timer: Some(_), .. });
+    }
+}
+
+pub(crate) struct ImportPlan {
+    pub(crate) file: FileSummary,
+    pub(super) id: ImportId,
+    /// Whether all partitions are told when the import begins.
+    pub(super) begins: bool,
+    /// The fingerprint that each partition had before.
+    earlier_fingerprints: Vec<Option<u64>>,
+}
+
+impl ImportPlan {
+    /// Takes a census of every partition, without a prefix, so that none begins an import that another one rejects.
+    pub(crate) fn new(file: FileSummary, prefix: &str, censuses: &[StateCensus]) -> Result<Self, String> {
+        let has_older_owner = censuses.iter().any(|census| census.has_received_sends.is_none());
+        if has_older_owner && (file.has_sends || file.has_named_timers) {
+            return Err("the file has sends or named timers, which need release 0.6 or later on all nodes".to_owned());
+        }
+
+        let id = identify(&file, prefix)?;
+        let accepted = censuses.iter().try_for_each(|census| id.check_accepted(file.has_sends, census));
+
+        // A timer can send. In a ring that is in use, an interrupted import must not stop the other keys' timers.
+        let begins = match id.fingerprint {
+            PLAIN_FILE => {
+                file.has_timers && !has_older_owner && accepted.is_ok() && censuses.iter().all(StateCensus::is_unused)
+            }
+            _ => accepted.map(|()| true)?,
+        };
+
+        let earlier_fingerprints = censuses.iter().map(|census| census.import_fingerprint).collect();
+        Ok(Self { file, id, begins, earlier_fingerprints })
+    }
+
+    /// Whether the partition is told when the import is complete. An earlier run may have begun it.
+    pub(super) fn finishes(&self, partition: PartitionId) -> bool {
+        self.begins || self.earlier_fingerprints[partition.index()] == Some(self.id.fingerprint)
+    }
+}
+
+fn identify(file: &FileSummary, prefix: &str) -> Result<ImportId, String> {
+    if file.has_sends {
+        return Ok(ImportId { fingerprint: file.hash | 1, prefix: String::new() });
+    }
+
+    if file.positions.is_empty() {
+        return Ok(ImportId { fingerprint: PLAIN_FILE, prefix: String::new() });
+    }
+
+    let positions = encode(&file.positions).map_err(|error| error.message)?;
+    Ok(ImportId { fingerprint: xxh3_64(&positions), prefix: prefix.to_owned() })
+}

@@ -1,0 +1,176 @@
+//! Stores one record of an import, between two turns of its key. Start at `store`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::import::has_imported;
+use crate::service::{Grant, Request, ServiceError};
+use crate::state::data::change::FinishedTurn;
+use crate::state::data::frozen::{KeyItem, SendItem};
+use crate::state::data::partition::KeyEntry;
+use crate::state::data::replies::CallIdentity;
+use crate::state::data::rows::{MESSAGE_ID_HEADER, OutgoingMessage, Row};
+use crate::state::data::sends::{KeySend, SendRow};
+use crate::state::data::timers::TIMER_DELAY_MAX;
+use crate::state::durability;
+use crate::state::executor::{TurnExecutor, UncommittedOutcome};
+use crate::state::inspection::{decode_extended, encode};
+use crate::state::subjects::{check_message_id, parse_message_id};
+use crate::state::turn::{TimerUpdate, TurnEffects, Update};
+use crate::state::validation::parse_key;
+use crate::types::{ErrorCode, RequestId};
+
+/// Takes an `ImportRequest`, extended by `RecordDetails`. Returns false if the key keeps what it has.
+pub(in crate::state) const IMPORT_OPERATION: &str = "$import";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ImportRequest {
+    pub(super) item: KeyItem,
+    pub(super) overwrite: bool,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct RecordDetails {
+    pub(super) timer_id: Option<RequestId>,
+    /// That of the file, if it has sends.
+    pub(super) fingerprint: Option<u64>,
+}
+
+pub(in crate::state) async fn store(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    key: Arc<str>,
+    entry: &KeyEntry,
+    request: &Request,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let (ImportRequest { item, overwrite }, details) = decode_extended(&request.payload)?;
+    let RecordDetails { timer_id, fingerprint } = details.unwrap_or_default();
+
+    durability::admit_write(grant, executor.commit_rule, request.payload.len(), request.remaining).await?;
+
+    let is_ignored = match fingerprint {
+        Some(fingerprint) => has_imported(&executor.store.owned(grant)?.data, grant, fingerprint)?,
+        None => false,
+    };
+
+    let effects = match item {
+        _ if is_ignored => None,
+        KeyItem::Entry { .. } | KeyItem::TimedEntry { .. } if !overwrite && !entry.is_empty() => None,
+        KeyItem::Entry { state, timer, .. } => {
+            Some(entry_effects(executor, state, vec![TimerUpdate { name: None, delay: timer, id: timer_id }]))
+        }
+        KeyItem::TimedEntry { state, timers } => Some(entry_effects(executor, state, timers)),
+        KeyItem::Message { id, .. } if is_queued(executor, grant, &key, id.as_deref())? => None,
+        KeyItem::Message { id, content } => {
+            Some(message_effects(executor, id, content).map_err(ServiceError::bad_request)?)
+        }
+        KeyItem::Send(item) => {
+            executor.store.check_size("the send's names and body", key.len() + item.peer.len() + item.body.len())?;
+            return store_send(executor, grant, key, item, fingerprint.unwrap_or_default());
+        }
+    };
+
+    let outcome = encode(&effects.is_some());
+    let reply = CallIdentity::of(request).map(|call| executor.reply_row(call, &outcome));
+    let turn = executor.prepare_commit(key, effects.unwrap_or_default(), None)?;
+
+    let committed = executor.store.commit(grant, FinishedTurn { reply, ..turn });
+    let version = committed.map_err(|error| explain_failure(executor, grant, request.payload.len(), error))?;
+
+    Ok(UncommittedOutcome { outcome, version })
+}
+
+fn entry_effects(executor: &TurnExecutor, state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> TurnEffects {
+    for timer in &mut timers {
+        timer.delay = timer.delay.map(|delay| delay.min(TIMER_DELAY_MAX));
+        timer.id = timer.id.filter(|_| executor.has_portable_ids());
+    }
+
+    timers.insert(0, TimerUpdate::new(None, None));
+    let state = state.map_or(Update::Clear, Update::Set);
+
+    TurnEffects { state, cancels_named_timers: true, timers, ..TurnEffects::default() }
+}
+
+fn message_effects(
+    executor: &TurnExecutor,
+    id: Option<String>,
+    mut content: OutgoingMessage,
+) -> Result<TurnEffects, String> {
+    executor.publish_rules.check(&content)?;
+
+    if let Some(id) = id {
+        check_message_id(&id)?;
+        content.headers.push((MESSAGE_ID_HEADER.to_owned(), id));
+    }
+
+    Ok(TurnEffects { messages: vec![content], ..TurnEffects::default() })
+}
+
+/// Whether the key has an unpublished message with this ID.
+fn is_queued(executor: &TurnExecutor, grant: &Grant, key: &str, wanted_id: Option<&str>) -> Result<bool, ServiceError> {
+    let Some(wanted_id) = wanted_id else { return Ok(false) };
+    let held = executor.store.owned(grant)?;
+
+    let with_generated_id = parse_message_id(grant, wanted_id).and_then(|id| held.data.outbox().get(&id));
+    Ok(with_generated_id.is_some_and(|message| *message.key == *key) || held.data.has_message(key, wanted_id))
+}
+
+/// A send's position is that in its file, so a repeat replaces it.
+fn store_send(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    key: Arc<str>,
+    item: SendItem,
+    fingerprint: u64,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let SendItem { is_outgoing, peer, operation, body, id, position } = item;
+    let peer = parse_key(peer.as_bytes())?;
+    let (from, to) = if is_outgoing { (key, peer) } else { (peer, key) };
+    let target = executor.ring_with_sends()?.partition_for(to.as_bytes());
+
+    let id = id.unwrap_or_else(|| RequestId::generate(&executor.rng));
+    let send = Arc::new(KeySend { from, to, operation, body, id, trace: None });
+    let row =
+        if is_outgoing { SendRow::Outgoing { target, position, send } } else { SendRow::Received { position, send } };
+
+    // Another run of the import may have finished meanwhile.
+    let held = executor.store.owned(grant)?;
+    if has_imported(&held.data, grant, fingerprint)? {
+        return Ok(UncommittedOutcome { outcome: encode(&false), version: held.data.version() });
+    }
+
+    let used_bytes = held.data.sends.usage().total_bytes();
+    if used_bytes > executor.store.quota_bytes() {
+        return Err(no_room(executor, grant, used_bytes));
+    }
+
+    let version = executor.store.commit_rows_to(held, grant, vec![Row::Send(row)])?;
+    Ok(UncommittedOutcome { outcome: encode(&true), version })
+}
+
+/// A partition that is full of state alone stays so, and the importer must not wait for room.
+fn explain_failure(executor: &TurnExecutor, grant: &Grant, record_bytes: usize, error: ServiceError) -> ServiceError {
+    let Ok(usage) = executor.store.owned(grant).map(|held| held.data.usage()) else { return error };
+
+    let has_temporary_data = usage.total_bytes() > usage.key_bytes;
+    let fits_beside_state = usage.key_bytes + record_bytes as u64 <= executor.store.quota_bytes();
+
+    if error.code != ErrorCode::Overloaded.as_str() || has_temporary_data && fits_beside_state {
+        return error;
+    }
+
+    no_room(executor, grant, usage.key_bytes)
+}
+
+fn no_room(executor: &TurnExecutor, grant: &Grant, used_bytes: u64) -> ServiceError {
+    let message = format!(
+        "the record does not fit in partition {}, which uses {used_bytes} of its quota of {} bytes; raise \
+         --state-quota on all nodes, or --memory if that is not set, and repeat the import",
+        grant.partition,
+        executor.store.quota_bytes()
+    );
+
+    ServiceError::new(ErrorCode::TooLarge, message)
+}

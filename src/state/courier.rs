@@ -1,0 +1,276 @@
+//! Delivers the committed sends of the partitions that this node owns, and deletes them once their targets have them.
+//!
+//! Each pair of partitions has at most one `delivery` in flight, so a target that is down or full delays no other. The
+//! next owner repeats whatever was not deleted. Start at `Courier::run_grant`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use super::data::rows::{MessageId, Row};
+use super::data::send_limits::delivery_max_bytes;
+use super::data::sends::SendRow;
+use super::delivery::{DELIVER_OPERATION, DeliveryOutcome, SendBatch};
+use super::durability::wait_until_durable;
+use super::executor::TurnExecutor;
+use super::held::{DeliveryFailure, HeldPartition};
+use super::inspection::{decode, encode};
+use super::store::StateSlot;
+use crate::rpc::{CallError, Rejection};
+use crate::service::{Grant, ServiceError};
+use crate::types::guard::{self, Guard};
+use crate::types::{Backoff, PartitionId, Version};
+
+/// Limits the unacknowledged bytes of a node's first attempts, and of its retries.
+const IN_FLIGHT_MAX_BYTES: u64 = 2 * 1024 * 1024;
+/// The minimum size that a delivery counts against that limit.
+const IN_FLIGHT_MIN_BYTES: u64 = 1024;
+/// The sends that are acknowledged within this time are deleted by one change.
+const DELETION_DELAY: Duration = Duration::from_millis(50);
+const DELETIONS_PER_CHANGE_MAX: usize = 256;
+/// How soon sends are looked at again while their partition cannot serve.
+const RECHECK_DELAY: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The progress of one partition's deliveries, during one grant.
+#[derive(Default)]
+struct DeliveryProgress {
+    in_flight: BTreeSet<PartitionId>,
+    /// For each target, the last of its acknowledged sends that are not deleted yet.
+    acknowledged: BTreeMap<PartitionId, MessageId>,
+}
+
+impl DeliveryProgress {
+    /// The targets for which a delivery starts now, each with the position after which it begins.
+    fn start(&mut self, held: &mut HeldPartition) -> Vec<(PartitionId, Option<MessageId>)> {
+        let mut started = Vec::new();
+
+        while let Some(target) = held.new_targets.pop_first() {
+            let after = self.acknowledged.get(&target).copied();
+
+            if held.data.sends.outgoing_to(target, after).next().is_some() && self.in_flight.insert(target) {
+                started.push((target, after));
+            }
+        }
+
+        started
+    }
+}
+
+pub(super) struct Courier<'a> {
+    executor: &'a TurnExecutor,
+    first_attempt_bytes: Semaphore,
+    retry_bytes: Semaphore,
+}
+
+impl<'a> Courier<'a> {
+    pub(super) fn new(executor: &'a TurnExecutor) -> Self {
+        let budget = || Semaphore::new(IN_FLIGHT_MAX_BYTES as usize);
+        Self { executor, first_attempt_bytes: budget(), retry_bytes: budget() }
+    }
+
+    /// Never returns.
+    pub(super) async fn run(&self) {
+        join_all(self.executor.store.slots().map(|(_, slot)| self.run_partition(slot))).await;
+    }
+
+    async fn run_partition(&self, slot: &StateSlot) {
+        loop {
+            let grant = slot.lock().grant.clone().filter(|grant| !grant.is_revoked());
+
+            match grant {
+                Some(grant) => _ = self.run_grant(slot, &grant).await,
+                None => slot.has_sends.notified().await,
+            }
+        }
+    }
+
+    /// Fails when the grant has ended.
+    async fn run_grant(&self, slot: &StateSlot, grant: &Grant) -> Result<(), ServiceError> {
+        let store = &self.executor.store;
+        let mut progress = DeliveryProgress::default();
+        let mut deliveries = FuturesUnordered::new();
+        let mut deletion = Box::pin(sleep(DELETION_DELAY));
+
+        {
+            let held = &mut *store.owned(grant)?;
+            held.new_targets.extend(held.data.sends.outgoing().keys().map(|(target, _)| target));
+        }
+
+        loop {
+            let started = progress.start(&mut *store.owned(grant)?);
+            deliveries.extend(started.into_iter().map(|(target, after)| self.deliver(grant, target, after)));
+
+            tokio::select! {
+                biased;
+                () = &mut deletion, if !progress.acknowledged.is_empty() => self.delete(grant, &mut progress)?,
+                Some(delivered) = deliveries.next() => {
+                    let (target, through) = delivered?;
+                    if progress.acknowledged.is_empty() {
+                        deletion.set(sleep(DELETION_DELAY));
+                    }
+
+                    progress.in_flight.remove(&target);
+                    progress.acknowledged.extend(through.map(|position| (target, position)));
+                    self.record_success(grant, target, &mut progress)?;
+                }
+                () = slot.has_sends.notified() => {}
+            }
+
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    fn record_success(
+        &self,
+        grant: &Grant,
+        target: PartitionId,
+        progress: &mut DeliveryProgress,
+    ) -> Result<(), ServiceError> {
+        let store = &self.executor.store;
+        let mut held = store.owned(grant)?;
+
+        held.failed_deliveries.remove(&target);
+        held.new_targets.insert(target);
+
+        // Acknowledged sends must not be the reason that a turn finds no room.
+        let needs_room = held.data.sends.usage().is_congested(store.quota_bytes() / 2);
+        drop(held);
+
+        if needs_room { self.delete(grant, progress) } else { Ok(()) }
+    }
+
+    fn delete(&self, grant: &Grant, progress: &mut DeliveryProgress) -> Result<(), ServiceError> {
+        let acknowledged = std::mem::take(&mut progress.acknowledged).into_iter();
+        let rows =
+            Vec::from_iter(acknowledged.map(|(target, through)| Row::Send(SendRow::Delivered { target, through })));
+
+        for part in rows.chunks(DELETIONS_PER_CHANGE_MAX) {
+            self.executor.store.commit_rows(grant, part.to_vec())?;
+        }
+
+        Ok(())
+    }
+
+    /// Retries until the target has acknowledged some sends, and returns the position of the last. Returns no position
+    /// if an operator has discarded them. Fails when the grant has ended.
+    async fn deliver(
+        &self,
+        grant: &Grant,
+        target: PartitionId,
+        mut after: Option<MessageId>,
+    ) -> Result<(PartitionId, Option<MessageId>), ServiceError> {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let mut budget = &self.first_attempt_bytes;
+
+        loop {
+            let Some((batch, version)) = self.read_batch(grant, target, after)? else {
+                sleep(RECHECK_DELAY).await;
+                continue;
+            };
+
+            let Some((last, send)) = batch.sends.last() else { return Ok((target, None)) };
+            let Err(reason) = self.attempt(grant, &batch, version, &send.to, budget).await else {
+                return Ok((target, Some(*last)));
+            };
+
+            if !guard::holds(Guard::SendsInOrder) {
+                after = Some(*last);
+            }
+
+            let delay = backoff.next_delay();
+            self.record_failure(grant, target, &reason, delay)?;
+
+            budget = &self.retry_bytes;
+            sleep(delay).await;
+        }
+    }
+
+    /// The next sends, and the version of the partition that has them. `None` while the partition may not deliver.
+    fn read_batch(
+        &self,
+        grant: &Grant,
+        target: PartitionId,
+        after: Option<MessageId>,
+    ) -> Result<Option<(SendBatch, Version)>, ServiceError> {
+        let store = &self.executor.store;
+        let held = store.owned(grant)?;
+        if held.active_grant().is_none() || held.data.is_importing() {
+            return Ok(None);
+        }
+
+        let max_bytes = delivery_max_bytes(store.quota_bytes()).min(store.change_max_bytes as u64);
+        let mut sends = Vec::new();
+        let mut bytes = 0;
+
+        for (position, send) in held.data.sends.outgoing_to(target, after) {
+            bytes += send.bytes();
+            if bytes > max_bytes && !sends.is_empty() {
+                break;
+            }
+
+            sends.push((position, Arc::clone(send)));
+        }
+
+        let source_bytes = held.data.sends.usage().total_bytes();
+        Ok(Some((SendBatch { source: grant.partition, source_bytes, sends }, held.data.version())))
+    }
+
+    /// `key` is any key of the target.
+    async fn attempt(
+        &self,
+        grant: &Grant,
+        batch: &SendBatch,
+        version: Version,
+        key: &str,
+        budget: &Semaphore,
+    ) -> DeliveryOutcome {
+        // A delivered send cannot be taken back, so its turn must survive even a power failure.
+        if guard::holds(Guard::SendAfterSync) {
+            wait_until_durable(grant, version).await?;
+        }
+
+        let bytes: u64 = batch.sends.iter().map(|(_, send)| send.bytes()).sum();
+        let _permit = budget.acquire_many(bytes.clamp(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES) as u32).await;
+
+        let ring = self.executor.ring().ok_or("the node is starting or leaving")?;
+        let payload = encode(batch).map_err(|error| error.message)?;
+
+        match ring.call(key, DELIVER_OPERATION, payload).once().await {
+            Ok(reply) => decode(&reply.payload).map_err(|error| error.message)?,
+            Err(CallError::Service(error)) if Rejection::of(&error).is_unknown_state_command() => {
+                Err("the target's owner runs a release before 0.6; upgrade all nodes".to_owned())
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn record_failure(
+        &self,
+        grant: &Grant,
+        target: PartitionId,
+        reason: &str,
+        delay: Duration,
+    ) -> Result<(), ServiceError> {
+        let now = self.executor.store.clock.now();
+        let mut held = self.executor.store.owned(grant)?;
+        let earlier = held.failed_deliveries.get(&target);
+
+        let failure = DeliveryFailure {
+            attempts: earlier.map_or(1, |failure| failure.attempts.saturating_add(1)),
+            last_error: format!("{reason:.300}"),
+            first_failed_at: earlier.map_or(now, |failure| failure.first_failed_at),
+            retry_at: now + delay,
+        };
+
+        held.failed_deliveries.insert(target, failure);
+        Ok(())
+    }
+}

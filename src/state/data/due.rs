@@ -1,0 +1,250 @@
+//! The keys of one partition in the order in which their work is due. A partition has one index for each key's earliest
+//! timer, and one for its oldest received send. Every replica maintains them, so that a takeover needs no scan.
+//!
+//! An owner *postpones* a key's work while its turn is running, and after a failure. That is not replicated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::types::{Backoff, Time};
+
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Work that still fails this long after its first attempt raises an alert.
+pub(in crate::state) const STALL_TIME: Duration = Duration::from_secs(5);
+
+/// The kinds of turn that an owner starts by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::state) enum DueKind {
+    Timer,
+    Send,
+}
+
+impl DueKind {
+    pub(in crate::state) const ALL: [Self; 2] = [Self::Timer, Self::Send];
+}
+
+/// An attempt that has started.
+pub(in crate::state) struct DueAttempt {
+    pub(in crate::state) key: Arc<str>,
+    /// The key's next work can start before this attempt is finished.
+    serial: u64,
+}
+
+/// Keys wait in two queues, so that those that keep failing cannot crowd out the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::state) enum AttemptQueue {
+    FirstAttempts,
+    Retries,
+}
+
+#[derive(Debug)]
+struct Postponement {
+    due_at: Time,
+    /// Of the latest attempt.
+    serial: u64,
+    until: Time,
+    first_attempt_at: Time,
+    failures: u32,
+    /// How many attempts have reached the handler.
+    runs: u32,
+    /// Whether the current attempt has reached the handler.
+    has_run: bool,
+    /// Whether the key's next call should run this work first.
+    is_crowded_out: bool,
+    is_running: bool,
+    is_stalled: bool,
+    last_error: Option<String>,
+}
+
+/// Work that keeps failing. The alert names the oldest, because later work may only be its victim.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::state) struct Stall {
+    pub(in crate::state) due_at: Time,
+    pub(in crate::state) description: String,
+}
+
+/// The attempts at work that is due.
+pub(in crate::state) struct DueAttempts<'a> {
+    pub(in crate::state) failures: u32,
+    pub(in crate::state) last_error: Option<&'a str>,
+    /// `None` during an attempt.
+    pub(in crate::state) retry_at: Option<Time>,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::state) struct DueIndex {
+    first_attempts: BTreeSet<(Time, Arc<str>)>,
+    /// The postponed keys.
+    retries: BTreeSet<(Time, Arc<str>)>,
+    postponed: BTreeMap<Arc<str>, Postponement>,
+    attempts_started: u64,
+}
+
+impl DueIndex {
+    /// When the queue's next key should be attempted.
+    pub(in crate::state) fn next_attempt_at(&self, queue: AttemptQueue) -> Option<Time> {
+        let first = match queue {
+            AttemptQueue::FirstAttempts => self.first_attempts.first(),
+            AttemptQueue::Retries => self.retries.first(),
+        };
+
+        first.map(|(time, _)| *time)
+    }
+
+    /// Replaces the key's work, and forgets its attempts. The times say when the old and the new work are due.
+    pub(in crate::state) fn replace(&mut self, key: &Arc<str>, old_due_at: Option<Time>, new_due_at: Option<Time>) {
+        if let Some(due_at) = old_due_at {
+            match self.postponed.remove(key) {
+                Some(postponement) => self.retries.remove(&(postponement.until, Arc::clone(key))),
+                None => self.first_attempts.remove(&(due_at, Arc::clone(key))),
+            };
+        }
+
+        self.first_attempts.extend(new_due_at.map(|due_at| (due_at, Arc::clone(key))));
+    }
+
+    /// Returns a key whose work should be attempted now, and postpones that work `until` then.
+    pub(in crate::state) fn take_due(&mut self, queue: AttemptQueue, now: Time, until: Time) -> Option<DueAttempt> {
+        if self.next_attempt_at(queue)? > now {
+            return None;
+        }
+
+        let (due_at, key) = match queue {
+            AttemptQueue::FirstAttempts => self.first_attempts.pop_first()?,
+            AttemptQueue::Retries => self.retries.pop_first()?,
+        };
+
+        let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(Postponement {
+            due_at,
+            serial: 0,
+            until,
+            first_attempt_at: now,
+            failures: 0,
+            runs: 0,
+            has_run: false,
+            is_crowded_out: false,
+            is_running: true,
+            is_stalled: false,
+            last_error: None,
+        });
+
+        self.attempts_started += 1;
+        postponement.serial = self.attempts_started;
+        postponement.until = until;
+        postponement.has_run = false;
+        postponement.is_running = true;
+        self.retries.insert((until, Arc::clone(&key)));
+
+        Some(DueAttempt { key, serial: self.attempts_started })
+    }
+
+    /// Schedules a retry with backoff, if the attempt has left the work as it was. Returns the time of the retry.
+    pub(in crate::state) fn finish_attempt(
+        &mut self,
+        DueAttempt { key, serial }: DueAttempt,
+        failure: Option<String>,
+        now: Time,
+    ) -> Option<Time> {
+        let postponement = self.postponed.get_mut(&key).filter(|postponement| postponement.serial == serial)?;
+        self.retries.remove(&(postponement.until, Arc::clone(&key)));
+
+        postponement.until = now + Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX).delay_after(postponement.failures);
+        postponement.failures = postponement.failures.saturating_add(1);
+        postponement.is_crowded_out = failure.is_some() && !postponement.has_run;
+        postponement.is_running = false;
+        self.retries.insert((postponement.until, key));
+
+        if let Some(error) = failure {
+            postponement.is_stalled = now.since(postponement.first_attempt_at) >= STALL_TIME;
+            postponement.last_error = Some(format!("{error:.300}"));
+        }
+
+        Some(postponement.until)
+    }
+
+    /// Records that the key's work is being passed to the handler. Returns the number of this run, from 1.
+    pub(in crate::state) fn start_turn(&mut self, key: &str) -> u32 {
+        let Some(postponement) = self.postponed.get_mut(key) else { return 1 };
+
+        postponement.has_run = true;
+        postponement.is_crowded_out = false;
+        postponement.runs = postponement.runs.saturating_add(1);
+        postponement.runs
+    }
+
+    /// Ends the backoff of work that has failed.
+    pub(in crate::state) fn retry_now(&mut self, key: &Arc<str>, now: Time) {
+        let Some(postponement) = self.postponed.get_mut(key).filter(|postponement| !postponement.is_running) else {
+            return;
+        };
+
+        self.retries.remove(&(postponement.until, Arc::clone(key)));
+        self.retries.insert((now, Arc::clone(key)));
+        postponement.until = now;
+    }
+
+    /// Takes back a run that did not start after all.
+    pub(in crate::state) fn undo_turn(&mut self, key: &str) {
+        if let Some(postponement) = self.postponed.get_mut(key) {
+            postponement.runs = postponement.runs.saturating_sub(1);
+        }
+    }
+
+    /// Whether the last attempt got no turn, as when the key's queue is full. Returns true once per such attempt, which
+    /// keeps the backoff.
+    pub(in crate::state) fn take_crowded_out(&mut self, key: &str) -> bool {
+        self.postponed.get_mut(key).is_some_and(|postponement| std::mem::take(&mut postponement.is_crowded_out))
+    }
+
+    /// Returns all keys to their original times, because ownership has ended.
+    pub(in crate::state) fn reset(&mut self) {
+        for (key, postponement) in std::mem::take(&mut self.postponed) {
+            self.first_attempts.insert((postponement.due_at, key));
+        }
+
+        self.retries.clear();
+    }
+
+    /// `None` before this owner's first attempt.
+    pub(in crate::state) fn attempts_of(&self, key: &str) -> Option<DueAttempts<'_>> {
+        let Postponement { failures, last_error, is_running, until, .. } = self.postponed.get(key)?;
+        let retry_at = (!is_running).then_some(*until);
+
+        Some(DueAttempts { failures: *failures, last_error: last_error.as_deref(), retry_at })
+    }
+
+    pub(in crate::state) fn failing_keys(&self) -> impl Iterator<Item = &str> {
+        self.postponed.iter().filter(|(_, postponement)| postponement.last_error.is_some()).map(|(key, _)| &**key)
+    }
+
+    /// Describes the oldest work that keeps failing. `name_of` names the work of a key.
+    pub(in crate::state) fn describe_failure(
+        &self,
+        name_of: impl FnOnce(&Arc<str>) -> Option<String>,
+    ) -> Option<Stall> {
+        let stalled = self.postponed.iter().filter(|(_, postponement)| postponement.is_stalled);
+        let (key, oldest) = stalled.min_by_key(|(_, postponement)| postponement.due_at)?;
+        let description = format!("{} keeps failing: {}", name_of(key)?, oldest.last_error.as_ref()?);
+
+        Some(Stall { due_at: oldest.due_at, description })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_an_attempt_does_not_count_against_the_next_work_of_its_key() {
+        let mut index = DueIndex::default();
+        let [first, _second] = [(); 2].map(|()| {
+            index.replace(&"a".into(), Some(Time::ZERO), Some(Time::ZERO));
+            index.take_due(AttemptQueue::FirstAttempts, Time::ZERO, Time::ZERO).unwrap()
+        });
+
+        assert_eq!(index.finish_attempt(first, Some("late".to_owned()), Time::ZERO), None);
+        assert_eq!(index.failing_keys().count(), 0);
+    }
+}

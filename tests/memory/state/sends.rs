@@ -1,0 +1,248 @@
+//! Sends between keys: their limits, their failures, and what an operator sees. The simulation covers faults.
+
+use futures::future::join_all;
+use nats_ring::coord::OnLoss;
+use nats_ring::rpc::traced;
+use nats_ring::state::EventKind;
+use nats_ring::types::Consistency;
+use serde_json::{Value, json};
+
+use super::fixture::{Fixture, SECOND, THREE, assert_fails};
+
+const SMALL_QUOTA_BYTES: u64 = 64 * 1024;
+
+async fn ring_with_quota(partitions: u16, quota_bytes: u64) -> Fixture {
+    let fixture = Fixture::new(partitions);
+    fixture.start_with(&THREE, |service| service.internal(["hidden"]).quota(quota_bytes)).await;
+
+    fixture
+}
+
+async fn start_ring() -> Fixture {
+    ring_with_quota(4, 8 << 20).await
+}
+
+fn send_to(key: &str, script: &Value) -> Value {
+    json!({"send": [[key, "run", script]]})
+}
+
+/// A key of each partition.
+fn spread_keys<const N: usize>(fixture: &Fixture) -> [String; N] {
+    let node = fixture.any_node();
+    let key_in = |index| (0..).map(|number| format!("k{number}")).find(|key| node.partition_for(key).index() == index);
+
+    std::array::from_fn(|index| key_in(index).unwrap())
+}
+
+async fn failing_keys(fixture: &Fixture) -> Vec<String> {
+    let page = fixture.client().list_failing("", None, 10).await.unwrap();
+    page.keys.into_iter().map(|summary| summary.key).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_send_reaches_an_internal_operation_and_it_has_its_sender_and_trace() {
+    const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+    let fixture = start_ring().await;
+    let script =
+        json!({"send": [["bob", "hidden", {"label": "sent", "send": [["bob", "hidden", {"label": "sent"}]]}]]});
+
+    traced(Some(TRACE.to_owned()), fixture.run("ann", script)).await.unwrap();
+    fixture.ring.advance(SECOND).await;
+
+    let runs = fixture.handler.runs("sent");
+    assert_eq!(Vec::from_iter(runs.iter().map(|run| run.sender.as_deref().unwrap())), ["ann", "bob"]);
+    assert!(runs.iter().all(|run| run.trace.as_deref() == Some(TRACE)), "{runs:?}");
+    assert_ne!(runs[0].id, runs[1].id);
+
+    assert_fails(fixture.any_node().call("bob", "hidden", "{}").await, "bad_request", "unknown operation");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_send_fails_its_turn_with_the_cause_and_changes_nothing() {
+    let fixture = start_ring().await;
+    let valid = json!(["bob", "run", {"add": 1}]);
+
+    for (sends, code, cause) in [
+        (json!([valid, ["", "run", {}]]), "internal", "1 to 1024 bytes"),
+        (json!([valid, ["k".repeat(1025), "run", {}]]), "internal", "1 to 1024 bytes"),
+        (json!([valid, ["bob", "runn", {}]]), "internal", "does not list 'runn'"),
+        (json!([valid, ["bob", "$delete", {}]]), "internal", "does not list '$delete'"),
+        (json!([valid, ["bob", "read", {}]]), "internal", "'read' is a read"),
+        (json!(vec![&valid; 2049]), "too_large", "2049 sends, over the limit of 2048"),
+        (json!([valid, ["bob", "run", "x".repeat(768 * 1024)]]), "too_large", "over the limit"),
+    ] {
+        assert_fails(fixture.run("ann", json!({"add": 1, "send": sends})).await, code, cause);
+    }
+
+    let from_read = fixture.any_node().call("ann", "read", json!({"send": [valid]}).to_string()).await;
+    assert_fails(from_read, "internal", "declared as a read");
+    assert_fails(fixture.run("ann", json!({"send": [valid], "fails": "sold_out"})).await, "sold_out", "");
+
+    fixture.ring.advance(SECOND).await;
+    assert_eq!(fixture.client().list("", None, 10).await.unwrap().keys, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_largest_send_that_a_turn_can_commit_is_delivered() {
+    let fixture = ring_with_quota(4, SMALL_QUOTA_BYTES).await;
+    let mut label_bytes = 768 * 1024 - 40;
+
+    let script = |bytes| send_to("bob", &json!({"add": 1, "label": "x".repeat(bytes)})).to_string();
+    while fixture.any_node().call("ann", "run", script(label_bytes)).await.is_err() {
+        label_bytes -= 4;
+    }
+
+    fixture.ring.advance(SECOND).await;
+    assert_eq!(fixture.account("bob").await.count, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_turn_reaches_a_thousand_keys_that_all_respond_even_with_a_small_quota() {
+    let fixture = ring_with_quota(4, SMALL_QUOTA_BYTES).await;
+    let response = send_to("room", &json!({"add": 1}));
+    let sends = Vec::from_iter((0..1000).map(|member| json!([member.to_string(), "run", response])));
+
+    fixture.run("room", json!({"send": sends})).await.unwrap();
+    fixture.ring.advance(SECOND * 30).await;
+
+    assert_eq!(fixture.account("room").await.count, 1000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_send_delays_only_the_sends_to_its_key_until_it_is_skipped() {
+    let fixture = ring_with_quota(1, 8 << 20).await;
+    let client = fixture.client();
+
+    fixture.run("ann", send_to("bob", &json!({"label": "failing", "add": 100, "fails": "sold_out"}))).await.unwrap();
+    fixture.run("ann", send_to("bob", &json!({"add": 10}))).await.unwrap();
+    fixture.run("ann", send_to("cy", &json!({"add": 1}))).await.unwrap();
+
+    fixture.until("the alert", || fixture.has_alert("'run' from key 'ann' to key 'bob' keeps failing")).await;
+    assert_eq!((fixture.add("bob").await, fixture.account("cy").await.count), (1, 1));
+    assert_eq!(failing_keys(&fixture).await, ["bob"]);
+
+    let runs = fixture.handler.runs("failing");
+    assert!(runs.len() < 12 && runs.iter().all(|run| run.id == runs[0].id), "{runs:?}");
+
+    let waiting = client.inspect("bob").await.unwrap().waiting.remove(0);
+    assert_eq!((waiting.kind, waiting.peer.as_deref(), waiting.count), (EventKind::Send, Some("ann"), 2));
+
+    assert!(client.purge("bob").await.unwrap());
+    assert!(client.skip_message("bob").await.unwrap());
+    assert!(!client.skip_message("bob").await.unwrap());
+
+    fixture.until("the alert ends", || !fixture.has_alert("keeps failing")).await;
+    assert_eq!(fixture.account("bob").await.count, 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_inbox_pushes_back_on_callers_and_loses_nothing() {
+    let fixture = ring_with_quota(2, SMALL_QUOTA_BYTES).await;
+    let [ann, bob] = spread_keys(&fixture);
+    fixture.client().set(&bob, "[]").await.unwrap();
+
+    let mut accepted = 0;
+    for _ in 0..200 {
+        match fixture.run(&ann, send_to(&bob, &json!({"add": 1}))).await {
+            Ok(_) => accepted += 1,
+            rejected => assert_fails(rejected, "overloaded", "no room for more sends"),
+        }
+    }
+
+    assert!((40..150).contains(&accepted), "{accepted}");
+    assert_eq!(fixture.add(&ann).await, 1);
+
+    fixture.until("the alert", || fixture.has_alert("is not delivered")).await;
+    let waiting = fixture.client().inspect(&ann).await.unwrap().waiting.remove(0);
+    assert_eq!(waiting.kind, EventKind::Outgoing);
+    assert!(waiting.last_error.unwrap().contains(&format!("its key '{bob}' is failing")));
+
+    fixture.client().delete(&ann).await.unwrap();
+    fixture.client().delete(&bob).await.unwrap();
+    fixture.ring.advance(SECOND * 5).await;
+
+    assert_eq!(fixture.account(&bob).await.count, accepted);
+    assert_eq!(failing_keys(&fixture).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endless_loop_leaves_room_for_calls_and_an_operator_can_end_it() {
+    let fixture = ring_with_quota(1, SMALL_QUOTA_BYTES).await;
+    fixture.run("loop", json!({"add": 1, "repeats_at": ["loop", "loop"]})).await.unwrap();
+
+    fixture.until("the alert", || fixture.has_alert("key 'loop'")).await;
+    fixture.run("other", json!({"padding_bytes": SMALL_QUOTA_BYTES / 2})).await.unwrap();
+
+    let discarded = fixture.client().discard_sends("loop").await.unwrap();
+    assert!((50..100).contains(&discarded), "{discarded}");
+
+    fixture.run("ann", send_to("bob", &json!({"add": 1}))).await.unwrap();
+    fixture.until("the alert ends", || !fixture.has_alert("key 'loop'")).await;
+
+    assert_eq!(fixture.account("bob").await.count, 1);
+    assert!(fixture.account("loop").await.count > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_overloaded_keys_that_forward_to_each_other_do_not_deadlock() {
+    let fixture = ring_with_quota(8, SMALL_QUOTA_BYTES).await;
+    let [left, right, callers @ ..] = spread_keys::<8>(&fixture);
+
+    let forward = |key: &str, next: Value| json!({"sleep_ms": 20, "send": [[key, "run", next]]});
+    let round_trip = |first: &str, second: &str| send_to(first, &forward(second, forward(first, json!({"add": 1}))));
+
+    let call = async |caller: &String| {
+        for (first, second) in [(&left, &right), (&right, &left)].repeat(40) {
+            while fixture.run(caller, round_trip(first, second)).await.is_err() {
+                assert!(fixture.ring.elapsed() < SECOND * 120, "the sends are stuck");
+                fixture.ring.advance(SECOND / 10).await;
+            }
+        }
+    };
+
+    join_all(callers.iter().map(call)).await;
+    fixture.ring.advance(SECOND * 30).await;
+
+    assert_eq!((fixture.account(&left).await.count, fixture.account(&right).await.count), (240, 240));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_send_waits_for_a_target_that_lacks_its_operation() {
+    let fixture = Fixture::new(2);
+    fixture.start(&["old"]).await;
+    fixture.start_with(&["new"], |service| service.internal(["hidden"])).await;
+
+    let mut keys = spread_keys::<2>(&fixture);
+    keys.sort_by_key(|key| fixture.owner(key));
+    let [on_new, on_old] = keys;
+
+    fixture.run(&on_new, json!({"send": [[on_old, "hidden", {"add": 1}]]})).await.unwrap();
+    fixture.until("the alert", || fixture.has_alert("does not list 'hidden'")).await;
+
+    fixture.drain_owner(&on_old).await;
+    fixture.ring.advance(SECOND).await;
+    assert_eq!(fixture.account(&on_old).await.count, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sends_flow_in_both_directions_after_a_partition_has_started_empty() {
+    let fixture = Fixture::new(2);
+    fixture.configure_with(1, Consistency::Eventual, OnLoss::Accept).await;
+    fixture.start(&["a", "b"]).await;
+    let [lost, kept] = spread_keys(&fixture);
+
+    let exchange = async |rounds| {
+        for (from, to) in [(&lost, &kept), (&kept, &lost)].repeat(rounds) {
+            fixture.run(from, send_to(to, &json!({"add": 1}))).await.unwrap();
+        }
+
+        fixture.ring.advance(SECOND).await;
+    };
+
+    exchange(5).await;
+    fixture.crash_owner(&lost).await;
+    exchange(1).await;
+
+    assert_eq!((fixture.account(&lost).await.count, fixture.account(&kept).await.count), (1, 6));
+}

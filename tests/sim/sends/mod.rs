@@ -1,0 +1,207 @@
+//! Simulates sends and named timers. In each seed, a `bank` runs under `load` through faults, and is exported during the
+//! last of them. A ring with other partitions then imports one of those exports, also through a fault.
+//!
+//! `SIM_SEND_SEEDS=a..b` selects the seeds.
+
+mod bank;
+mod load;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nats_ring::state::{KeyReport, SimulatedBackup, StateClient};
+use nats_ring::testing::{BusFaults, TestRing};
+use nats_ring::types::guard::Guard;
+use nats_ring::{BoxError, Ring};
+
+use bank::{ACCOUNTS, Bank, EXACTLY_ONCE, Ledger};
+
+use crate::seeds;
+use crate::workers::faults::{self, Fault, LOSSLESS, RESTARTS};
+use crate::workers::{LEASE, Storage, Verdict, WorkerRing, ensure, log, retry};
+
+/// The seeds that run by default: each kind of storage at both consistency levels.
+const FEW: Range<u64> = 0..6;
+/// Calls cannot send while about 10 or 40 sends wait in their partition.
+const QUOTAS_BYTES: [u64; 2] = [16 * 1024, 64 * 1024];
+/// One partition may get the data of all former ones.
+const RESTORED_QUOTA_BYTES: u64 = 1024 * 1024;
+/// A run with fewer sends has shown too little.
+const SENDS_MIN: usize = 10;
+
+const PROGRESS: &str = "all sends and timers finish";
+const EXPORT_FINISHES: &str = "a busy ring without faults is exported at the first attempt";
+const EXPORT_IS_EXACT: &str = "an export has each send once";
+
+/// For each guard, a seed that fails without it, and the invariant that it then breaks.
+const CAUGHT: [(Guard, u64, &str); 10] = [
+    (Guard::SendsInOrder, 0, EXACTLY_ONCE),
+    (Guard::SendAfterSync, 0, EXACTLY_ONCE),
+    (Guard::SendMarks, 0, EXACTLY_ONCE),
+    (Guard::AckAfterSync, 0, EXACTLY_ONCE),
+    (Guard::RoomForReplies, 0, PROGRESS),
+    (Guard::ExportHolds, 0, EXPORT_FINISHES),
+    (Guard::ImportPauses, 0, EXACTLY_ONCE),
+    (Guard::ImportOnce, 0, EXACTLY_ONCE),
+    (Guard::ExportConfirms, 0, EXPORT_IS_EXACT),
+    (Guard::RepeatAckAfterSync, 0, EXACTLY_ONCE),
+];
+
+type BankRing = WorkerRing<Bank>;
+
+async fn start_ring(seed: u64, number: u64, quota_bytes: u64) -> Result<BankRing, String> {
+    let partitions = 1 + ((seed + number * 2) % 5) as u16;
+    let builder = TestRing::builder().name(&format!("ring-{number}")).partitions(partitions);
+    let bank = |_: &TestRing| Bank { quota_bytes, failing: Arc::default() };
+    let ring = BankRing::with(builder, seed + (number << 32), Storage::of_seed(seed), bank).await;
+
+    for _ in 0..3 {
+        ring.join().await;
+    }
+
+    ring.settle().await?;
+    Ok(ring)
+}
+
+async fn inject_fault(ring: &BankRing) -> Verdict {
+    match ring.storage {
+        Storage::Memory => faults::inject_one(ring, &LOSSLESS).await,
+        _ if ring.rng.hits(0.3) => faults::inject_one(ring, &[Fault::PowerFailure]).await,
+        _ => faults::inject_one(ring, &[&LOSSLESS[..], &RESTARTS].concat()).await,
+    }
+}
+
+/// Returns the exports that have succeeded.
+async fn export_through_faults(ring: &BankRing) -> Result<Vec<SimulatedBackup>, String> {
+    let export = async |node: &Ring| SimulatedBackup::export(node, ring.rng.number()).await;
+
+    ring.ring.set_bus_faults(BusFaults { delay: Duration::from_millis(20), ..BusFaults::default() });
+    ring.wait_up_to(LEASE / 2).await;
+
+    let first = ring.through_any_node(export).await.unwrap();
+    let mut backups = vec![first.map_err(|error| format!("{EXPORT_FINISHES}: {error}"))?];
+
+    inject_fault(ring).await?;
+
+    let export_repeatedly = async {
+        loop {
+            backups.extend(ring.through_any_node(export).await.and_then(Result::ok));
+            ring.wait_up_to(LEASE).await;
+        }
+    };
+
+    tokio::select! {
+        biased;
+        verdict = inject_fault(ring) => verdict?,
+        () = export_repeatedly => {}
+    }
+
+    Ok(backups)
+}
+
+async fn read_idle_states(node: &Ring) -> Result<Vec<(&'static str, String)>, BoxError> {
+    let client = StateClient::new(Arc::new(node.clone()));
+    let mut states = Vec::new();
+
+    for key in ACCOUNTS {
+        let KeyReport { held, waiting, .. } = client.inspect(key).await?;
+        if !waiting.is_empty() {
+            return Err(format!("{key}: {waiting:?}").into());
+        }
+
+        states.extend(held.and_then(|held| held.state).map(|state| (key, state)));
+    }
+
+    Ok(states)
+}
+
+/// Waits until nothing is left to do, and checks the accounts.
+async fn check_at_rest(ring: &BankRing) -> Result<Ledger, String> {
+    // A send can pass from a key that is read later to one that was read earlier.
+    let read_twice = async |node: &Ring| {
+        load::end_trouble(ring, node).await?;
+
+        let states = read_idle_states(node).await?;
+        if states == read_idle_states(node).await? { Ok(states) } else { Err("the states are changing".into()) }
+    };
+
+    let states = retry(ring, PROGRESS, read_twice).await?;
+    let ledger = Ledger::of(states.iter().map(|(key, state)| (*key, state.as_str())));
+
+    ledger.check_at_rest()?;
+    Ok(ledger)
+}
+
+/// Returns one of the ring's exports.
+async fn run_bank(seed: u64) -> Result<SimulatedBackup, String> {
+    let ring = start_ring(seed, 0, QUOTAS_BYTES[(seed / 2 % 2) as usize]).await?;
+    let _log = std::env::var_os("SIM_LOG").map(|_| log::print_with(ring.ring.clock()));
+
+    let mut backups = tokio::select! {
+        biased;
+        backups = export_through_faults(&ring) => backups?,
+        never = load::run_caller(&ring) => match never {},
+        never = load::run_caller(&ring) => match never {},
+        never = load::make_trouble(&ring) => match never {},
+    };
+
+    let sends = check_at_rest(&ring).await?.sends();
+    ensure(sends >= SENDS_MIN, "calls send between faults", || format!("{sends} sends"))?;
+
+    for backup in &backups {
+        Ledger::of(backup.states()).check_sends(EXPORT_IS_EXACT, &Vec::from_iter(backup.sends()))?;
+    }
+
+    for name in ring.names() {
+        ring.crash(&name).await;
+    }
+
+    Ok(backups.swap_remove(ring.rng.up_to(backups.len() as u64 - 1) as usize))
+}
+
+async fn restore(seed: u64, backup: &SimulatedBackup) -> Verdict {
+    let ring = start_ring(seed, 1, RESTORED_QUOTA_BYTES).await?;
+    let _log = std::env::var_os("SIM_LOG").map(|_| log::print_with(ring.ring.clock()));
+
+    let import = async || {
+        ring.wait_up_to(LEASE).await;
+        retry(&ring, "an import finishes", async |node| backup.import(node).await).await
+    };
+
+    let (recovered, imported) = futures::join!(inject_fault(&ring), import());
+    recovered.and(imported)?;
+
+    // An operator may not know that the import has finished.
+    import().await?;
+
+    let exported = Ledger::of(backup.states()).sends();
+    let restored = check_at_rest(&ring).await?.sends();
+
+    ensure(restored >= exported, "an import loses no state", || format!("{restored} of {exported} sends"))
+}
+
+fn run_seed(seed: u64) -> Verdict {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let (verdict, broken) =
+        crate::panics::watch(|| runtime.block_on(async { restore(seed, &run_bank(seed).await?).await }));
+
+    broken.map_or(verdict, Err)
+}
+
+/// `SIM_GUARDS` names guards to switch off, to find a seed that needs them.
+#[test]
+fn sends_take_effect_once_and_in_order() {
+    let _off = nats_ring::types::guard::without(&crate::guards::asked().concat());
+    let seeds = seeds::selected("SIM_SEND_SEEDS", FEW);
+
+    let fails = |seed: &u64| run_seed(*seed).inspect_err(|violation| println!("seed {seed}: {violation}")).is_err();
+    let failed = Vec::from_iter(seeds.clone().filter(fails));
+
+    assert!(failed.is_empty(), "{failed:?} of {seeds:?} failed; replay one with: SIM_LOG=1 make sim-sends SEEDS=a..b");
+}
+
+#[test]
+fn each_guard_of_sends_has_a_seed_that_fails_without_it() {
+    seeds::assert_guards_are_needed(&CAUGHT, run_seed);
+}

@@ -39,13 +39,6 @@ fn state_bytes(entry: &KeyEntry) -> usize {
 }
 
 impl TurnExecutor {
-    /// A kind of work whose last attempt found the key's queue full.
-    pub(super) fn take_crowded_out(&self, grant: &Grant, key: &str) -> Result<Option<DueKind>, ServiceError> {
-        let mut held = self.store.owned(grant)?;
-
-        Ok(DueKind::ALL.into_iter().find(|kind| held.data.due(*kind).take_crowded_out(key)))
-    }
-
     pub(super) async fn run_due(
         &self,
         kind: DueKind,

@@ -126,8 +126,8 @@ impl<H: StateHandler> Stateful<H> {
     }
 
     /// The limit for each partition's keys, states, timers, unpublished messages and replies to callers' request IDs.
-    /// A turn that would exceed it fails with `overloaded`; nothing is evicted. Waiting sends may take about half as
-    /// much in addition.
+    /// A turn that would exceed it fails with `overloaded`; nothing is evicted. Waiting sends have room in
+    /// addition, in proportion to it.
     ///
     /// The default is half of the memory divided by the number of partitions, so that one node can hold all of them.
     /// If nodes have different quotas, the smallest applies.
@@ -339,7 +339,13 @@ impl StateSettings {
         let change_max_bytes = CHANGE_MAX_BYTES.min(node.max_payload_bytes.saturating_sub(MESSAGE_OVERHEAD_BYTES));
         let executor = TurnExecutor {
             recent_turns: RecentTurns::new(Arc::clone(&node.clock)),
-            store: Arc::new(StateStore::new(node.partitions, node.clock, quota_bytes, change_max_bytes)),
+            store: Arc::new(StateStore::new(
+                node.partitions,
+                node.clock,
+                quota_bytes,
+                self.memory_bytes,
+                change_max_bytes,
+            )),
             handler,
             publish_rules: PublishRules { ring: node.ring, patterns: self.publish.clone() },
             commit_rule: if self.sync { CommitRule::Synced } else { CommitRule::Replicated },
@@ -351,7 +357,6 @@ impl StateSettings {
 
         Ok(Arc::new(StateService {
             executor,
-            memory_bytes: self.memory_bytes,
             own_quota_bytes: quota_bytes,
             forward_headers: self.forward_headers.clone(),
             settings_label: self.settings_label.clone(),

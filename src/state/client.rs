@@ -130,11 +130,18 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn skip_message(&self, key: &str) -> Result<bool, CallError> {
-        self.call(key, SKIP_OPERATION, Bytes::new(), Resend::Once(self.request_id)).await
+        Ok(self.skip(key).await?.0)
     }
 
-    /// Discards all sends that wait at the key, and returns their number: those that it has received, and its own that
-    /// are undelivered. One that is being delivered may still take effect. The key's state stays.
+    /// Like `skip_message`, with the description of a skipped send.
+    pub(crate) async fn skip(&self, key: &str) -> Result<(bool, Option<String>), CallError> {
+        let response = self.request(key, SKIP_OPERATION, Bytes::new(), Resend::Once(self.request_id)).await?;
+
+        Ok(inspection::decode_extended(&response)?)
+    }
+
+    /// Discards all sends that wait at the key, and returns their number: those that it has received, and its own
+    /// whose delivery has failed. If an attempt has timed out or is in flight, they may still take effect.
     ///
     /// # Errors
     /// [`CallError`] as for any call.

@@ -55,7 +55,7 @@ pub(super) async fn accept(
     sends.retain(|(position, _)| Some(position) > mark);
 
     let Some(&(through, _)) = sends.last() else {
-        return respond(Ok(()), held.data.version(), guard::holds(Guard::RepeatAckAfterSync));
+        return respond(Ok(()), held.data.version(), guard::holds(Guard::AckAfterSync));
     };
 
     if let Some(obstacle) = find_obstacle(&executor.store, &held, source_bytes) {

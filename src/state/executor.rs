@@ -20,7 +20,7 @@ use super::data::ids::{self, PORTABLE_IDS};
 use super::data::partition::KeyEntry;
 use super::data::replies::{CallIdentity, GENERATED_RETENTION};
 use super::data::rows::{ReplyRow, remaining_ms};
-use super::data::sends::{KeySend, SENDS};
+use super::data::sends::KeySend;
 use super::durability::{self, CommitRule};
 use super::full_reply::{CallerDetails, FullReply, bare_outcome};
 use super::handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
@@ -34,7 +34,7 @@ use crate::node::{Ring, WeakRing};
 use crate::rpc::{Rejection, current_trace};
 use crate::service::{Form, Grant, Request, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Time, Version};
+use crate::types::{ErrorCode, Executed, RandomSource, RequestId, SENDS, Time, Version};
 
 /// An outcome that may be shown once all changes up to `version` are committed.
 pub(super) struct UncommittedOutcome {
@@ -94,7 +94,7 @@ impl TurnExecutor {
         }
 
         // A key whose queue is always full would starve its timers and sends. The `scheduler` retries a failure.
-        if let Some(kind) = self.take_crowded_out(grant, &key)? {
+        if let Some(kind) = self.admit(grant, &key)? {
             let _ = Box::pin(self.run_due(kind, grant, Arc::clone(&key), request.remaining)).await;
         }
 
@@ -104,6 +104,19 @@ impl TurnExecutor {
 
         let caller = CallerDetails::take_from(&mut request)?;
         self.decide_call(grant, Call { key, request, caller }).await
+    }
+
+    /// Fails if the partition takes no calls. Returns a kind of work whose last attempt found the key's queue full.
+    fn admit(&self, grant: &Grant, key: &str) -> Result<Option<DueKind>, ServiceError> {
+        let data = &mut self.store.owned(grant)?.data;
+
+        // The import would skip a key that a call has created, but not the sends that its state accounts for.
+        if data.is_importing() && !data.sends.marks().is_empty() {
+            let message = "not executed: the import of a file with sends has not finished; wait for it, or repeat it";
+            return Err(ServiceError::new(ErrorCode::Unavailable, message));
+        }
+
+        Ok(DueKind::ALL.into_iter().find(|kind| data.due(*kind).take_crowded_out(key)))
     }
 
     /// Runs a call, and gives its outcome the form that its caller takes.

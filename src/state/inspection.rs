@@ -22,7 +22,8 @@ pub(super) const FAILING_OPERATION: &str = "$failing";
 pub(super) const SET_OPERATION: &str = "$set";
 /// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
 pub(super) const DELETE_OPERATION: &str = "$delete";
-/// Returns whether the key had a message that could not be published, or a failing send.
+/// Returns whether the key had a message that could not be published, or a failing send. The extension describes
+/// that send.
 pub(super) const SKIP_OPERATION: &str = "$skip";
 /// Discards the key's waiting sends, and returns their number.
 pub(super) const DISCARD_OPERATION: &str = "$discard";
@@ -152,7 +153,7 @@ pub(super) fn get(partition: &PartitionState, key: &str, now: Time) -> Option<Ke
     let entry = partition.entry(key);
     let pending_messages = partition.messages_of(key).count() as u64;
 
-    if entry.is_empty() && pending_messages == 0 && partition.sends.count_of(key) == 0 {
+    if entry.is_empty() && pending_messages == 0 && partition.sends.keys().all(|other| **other != *key) {
         return None;
     }
 

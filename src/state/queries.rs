@@ -112,7 +112,7 @@ fn waiting_timer(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWo
     work.name = first.name.as_deref().map(shortened);
     work.next_attempt = first.due_at.since(now);
 
-    Some(with_attempts(work, held.data.timers.attempts_of(key), now))
+    Some(with_attempts(work, held, held.data.timers.attempts_of(key), now))
 }
 
 fn received_sends(held: &HeldPartition, key: &Arc<str>, now: Time) -> Option<WaitingWork> {
@@ -123,10 +123,17 @@ fn received_sends(held: &HeldPartition, key: &Arc<str>, now: Time) -> Option<Wai
     work.name = Some(shortened(&first.operation));
     work.peer = Some(shortened(&first.from));
 
-    Some(with_attempts(work, sends.due.attempts_of(key), now))
+    Some(with_attempts(work, held, sends.due.attempts_of(key), now))
 }
 
-fn with_attempts(mut work: WaitingWork, attempts: Option<DueAttempts<'_>>, now: Time) -> WaitingWork {
+fn with_attempts(
+    mut work: WaitingWork,
+    held: &HeldPartition,
+    attempts: Option<DueAttempts<'_>>,
+    now: Time,
+) -> WaitingWork {
+    work.last_error = held.data.is_importing().then(|| "the partition waits for an import to finish".to_owned());
+
     if let Some(attempts) = attempts {
         work.attempts = attempts.failures;
         work.last_error = attempts.last_error.map(str::to_owned);

@@ -83,21 +83,28 @@ fn plan_deletion(
     Ok(TurnOutput { reply, effects })
 }
 
-fn plan_discard(held: &HeldPartition, key: &str) -> Result<TurnOutput, ServiceError> {
-    let sends = held.data.sends.count_of(key) as u64;
-    if sends > 0 {
-        tracing::warn!(?key, sends, "discarding a key's waiting sends at an operator's request");
-    }
+/// An outgoing send stays unless its delivery has failed, because its target may have it already.
+fn plan_discard(held: &HeldPartition, key: &Arc<str>) -> Result<TurnOutput, ServiceError> {
+    const LOGGED_SENDS_MAX: usize = 100;
 
-    let effects = TurnEffects { discards_sends: sends > 0, ..TurnEffects::default() };
-    Ok(TurnOutput { reply: inspection::encode(&sends)?, effects })
+    let received = held.data.sends.received_by(key).map(|(_, received)| &*received.send);
+    let undelivered = held.undelivered().map(|(send, _)| send).filter(|send| send.from == *key);
+    let sends = Vec::from_iter(received.chain(undelivered));
+    sends.iter().take(LOGGED_SENDS_MAX).for_each(|send| log_skipped(send));
+
+    let discards_sends = (!sends.is_empty()).then(|| held.failed_deliveries.keys().copied().collect());
+    let reply = inspection::encode(&(sends.len() as u64))?;
+
+    Ok(TurnOutput { reply, effects: TurnEffects { discards_sends, ..TurnEffects::default() } })
 }
 
 /// Only work that has failed is discarded, because any other may be about to succeed.
 fn plan_skip(held: &HeldPartition, key: &Arc<str>) -> Result<TurnOutput, ServiceError> {
     let skipped_message = message_to_skip(held, key);
     let finished_send = if skipped_message.is_none() { send_to_skip(held, key) } else { None };
-    let reply = inspection::encode(&(skipped_message.is_some() || finished_send.is_some()))?;
+
+    let description = finished_send.as_ref().map(|(_, send)| send.describe());
+    let reply = inspection::encode(&(skipped_message.is_some() || finished_send.is_some(), description))?;
 
     Ok(TurnOutput { reply, effects: TurnEffects { skipped_message, finished_send, ..TurnEffects::default() } })
 }
@@ -114,14 +121,13 @@ fn message_to_skip(held: &HeldPartition, key: &str) -> Option<MessageId> {
 }
 
 fn send_to_skip(held: &HeldPartition, key: &Arc<str>) -> Option<(MessageId, Arc<KeySend>)> {
-    let error = held.data.sends.due.attempts_of(key)?.last_error?;
-    let (position, send) = held.data.sends.next_for(key)?;
+    let has_failed = held.data.sends.due.attempts_of(key)?.last_error.is_some();
 
-    let KeySend { from, operation, .. } = &*send;
-    let body = excerpt(&send.body);
-    tracing::warn!(?key, ?from, ?operation, ?body, error, "skipping a send at an operator's request");
+    held.data.sends.next_for(key).filter(|_| has_failed).inspect(|(_, send)| log_skipped(send))
+}
 
-    Some((position, send))
+fn log_skipped(KeySend { from, to, operation, body, .. }: &KeySend) {
+    tracing::warn!(?from, ?to, ?operation, body = ?excerpt(body), "skipping a send at an operator's request");
 }
 
 fn excerpt(body: &[u8]) -> String {

@@ -14,7 +14,6 @@ use super::background_turns::{MESSAGE_OPERATION, SEND_OPERATION};
 use super::backup::records::IMPORT_OPERATION;
 use super::backup::{self, EXPORT_OPERATIONS, IMPORT_OPERATIONS};
 use super::data::ids::PORTABLE_IDS;
-use super::data::sends::SENDS;
 use super::delivery::{self, DELIVER_OPERATION};
 use super::durability::{CommitRule, commit_wait, sync_problem};
 use super::executor::{TurnExecutor, UncommittedOutcome};
@@ -29,7 +28,7 @@ use crate::service::{
     PlainHeaders, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{DedupInfo, NodeName, PartitionId, Version};
+use crate::types::{DedupInfo, NodeName, PartitionId, SENDS, Version};
 
 /// The kind of a stateful ring, which no other service may join.
 pub(crate) const STATE_KIND: &str = "state";
@@ -44,7 +43,6 @@ const LOG_MEMORY_DIVISOR: u64 = 8;
 
 pub(crate) struct StateService {
     pub(super) executor: TurnExecutor,
-    pub(super) memory_bytes: u64,
     /// This node's setting. The quota in force is the smallest of all members.
     pub(super) own_quota_bytes: u64,
     /// The names of the callers' headers that reach the handler.
@@ -56,7 +54,9 @@ pub(crate) struct StateService {
 
 impl StateService {
     pub(crate) fn stats(&self) -> StateStats {
-        StateStats::collect(&self.executor.store, &self.executor.counters)
+        let older_member = self.executor.ring().and_then(|ring| ring.member_without_label(SENDS));
+
+        StateStats::collect(&self.executor.store, &self.executor.counters, older_member.as_ref())
     }
 
     /// When the outcome of the operation may be shown. `None` for at once.
@@ -213,7 +213,7 @@ impl Service for StateService {
     }
 
     fn share_memory(&self, _retained_bytes: u64) -> Option<u64> {
-        Some(self.memory_bytes / LOG_MEMORY_DIVISOR)
+        Some(self.executor.store.memory_bytes / LOG_MEMORY_DIVISOR)
     }
 
     fn vitals(&self) -> Vitals {

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::data::partition::PartitionState;
 use super::store::StateStore;
 use crate::health::Vitals;
-use crate::types::{PartitionId, SharedSort, Time};
+use crate::types::{NodeName, PartitionId, SharedSort, Time};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
@@ -67,7 +67,8 @@ pub(crate) struct StateStats {
 }
 
 impl StateStats {
-    pub(super) fn collect(store: &StateStore, counters: &Counters) -> Self {
+    /// `older_member` is one that does not understand sends.
+    pub(super) fn collect(store: &StateStore, counters: &Counters, older_member: Option<&NodeName>) -> Self {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut stats = Self {
             quota_bytes: store.quota_bytes(),
@@ -85,6 +86,7 @@ impl StateStats {
         let now = store.clock.now();
         let mut stall = store.oldest_departed_stall();
         let mut congestion = None;
+        let mut needs_sends_label = false;
 
         for (partition, slot) in store.slots() {
             let held = slot.lock();
@@ -105,6 +107,7 @@ impl StateStats {
             stats.replies += (data.replies.window(true).len() + data.replies.window(false).len()) as u64;
 
             stall = stall.into_iter().chain(held.describe_stall(now)).min();
+            needs_sends_label |= data.needs_sends_label();
             congestion = congestion.or_else(|| describe_congestion(partition, data, stats.quota_bytes));
 
             let used_bytes = data.usage().total_bytes();
@@ -116,7 +119,10 @@ impl StateStats {
             stats.fullest_partition_bytes = stats.fullest_partition_bytes.max(used_bytes);
         }
 
-        stats.stall = stall.map(|stall| stall.description).or(congestion).or_else(|| store.stream_problem());
+        let rollback = older_member.filter(|_| needs_sends_label).map(describe_rollback);
+        let stall = stall.map(|stall| stall.description);
+
+        stats.stall = rollback.or(stall).or(congestion).or_else(|| store.stream_problem());
         stats
     }
 
@@ -145,22 +151,31 @@ fn describe_pressure(partition: PartitionId, data: &PartitionState, quota_bytes:
     Some(format!("partition {partition} uses {}{consequence}; {}", usage.describe(quota_bytes), usage.remedy()))
 }
 
+fn describe_rollback(node: &NodeName) -> String {
+    format!(
+        "{node} runs a release before 0.6, and cannot replicate sends or named timers; upgrade or remove it, and stop no \
+         other node until then"
+    )
+}
+
 fn describe_congestion(partition: PartitionId, data: &PartitionState, quota_bytes: u64) -> Option<String> {
     const NAMED_KEYS_MAX: usize = 3;
+    /// The partition is locked meanwhile.
+    const COUNTED_SENDS_MAX: usize = 10_000;
 
     if !data.sends.usage().is_congested(quota_bytes) {
         return None;
     }
 
     let mut counts = BTreeMap::<&str, u64>::new();
-    data.sends.keys().for_each(|key| *counts.entry(key).or_default() += 1);
+    data.sends.keys().take(COUNTED_SENDS_MAX).for_each(|key| *counts.entry(key).or_default() += 1);
 
     let mut counts = Vec::from_iter(counts);
     counts.shared_sort_by_key(|(_, count)| *count);
-    let busiest = counts.iter().rev().take(NAMED_KEYS_MAX).map(|(key, count)| format!("{count} of key '{key:.64}'"));
+    let busiest = counts.iter().rev().take(NAMED_KEYS_MAX).map(|(key, _)| format!("key '{key:.64}'"));
 
     Some(format!(
-        "calls cannot send in partition {partition}, where {} sends are waiting ({})",
+        "calls cannot send in partition {partition}, where {} sends are waiting; the most are at {}",
         data.sends.len(),
         Vec::from_iter(busiest).join(", ")
     ))

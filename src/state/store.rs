@@ -13,6 +13,7 @@ use super::data::change::{FinishedTurn, PlannedChange};
 use super::data::due::{AttemptQueue, DueKind, Stall};
 use super::data::partition::PartitionState;
 use super::data::rows::{self, MessageId, Row};
+use super::data::send_limits::reserve_bytes;
 use super::data::sends::SendRow;
 use super::data::snapshot::SnapshotCursor;
 use super::held::HeldPartition;
@@ -34,6 +35,8 @@ pub(super) struct StateSlot {
     pub(super) has_messages: Notify,
     /// Notified when there may be new sends to deliver.
     pub(super) has_sends: Notify,
+    /// The part of the node's reserve that the partition's sends use. For a replica, it can be a second old.
+    excess_send_bytes: AtomicU64,
     /// Shared by the publisher from when it sends a message until it has deleted that message.
     pub(super) publishing: RwLock<()>,
 }
@@ -74,6 +77,7 @@ pub(super) struct StateStore {
     pub(super) clock: Arc<dyn Clock>,
     /// The smallest quota that any member has.
     quota_bytes: AtomicU64,
+    pub(super) memory_bytes: u64,
     /// A change must fit in one message.
     pub(super) change_max_bytes: usize,
     /// By `DueKind`.
@@ -89,6 +93,7 @@ impl StateStore {
         partitions: PartitionCount,
         clock: Arc<dyn Clock>,
         quota_bytes: u64,
+        memory_bytes: u64,
         change_max_bytes: usize,
     ) -> Self {
         Self {
@@ -96,6 +101,7 @@ impl StateStore {
             slots: partitions.ids().map(|_| StateSlot::default()).collect(),
             clock,
             quota_bytes: AtomicU64::new(quota_bytes),
+            memory_bytes,
             change_max_bytes,
             alarms: DueKind::ALL.map(|_| DueAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() }),
             stream_problem: Mutex::default(),
@@ -142,6 +148,17 @@ impl StateStore {
 
     fn generated_replies_max_bytes(&self) -> u64 {
         self.quota_bytes() / GENERATED_REPLIES_DIVISOR
+    }
+
+    /// Locks no partition.
+    pub(super) fn has_send_reserve(&self) -> bool {
+        let used_bytes: u64 = self.slots.iter().map(|slot| slot.excess_send_bytes.load(Ordering::Relaxed)).sum();
+
+        used_bytes < reserve_bytes(self.quota_bytes(), self.memory_bytes)
+    }
+
+    fn record_send_usage(&self, slot: &StateSlot, data: &PartitionState) {
+        slot.excess_send_bytes.store(data.sends.usage().excess_bytes(self.quota_bytes()), Ordering::Relaxed);
     }
 
     pub(super) fn own(&self, grant: &Grant) {
@@ -217,7 +234,7 @@ impl StateStore {
 
         let body = self.encode(&change.rows)?;
         self.check_size("the key's state and timers", change.timed_key_bytes())?;
-        change.check_limits(grant.partition, &held.data, self.quota_bytes())?;
+        change.check_limits(grant.partition, &held.data, self.quota_bytes(), || self.has_send_reserve())?;
 
         let excess_bytes = change.excess_bytes(&held.data, self.quota_bytes());
         self.free_replies(&mut held.data, excess_bytes);
@@ -314,6 +331,7 @@ impl StateStore {
         let version = held.next_version(grant);
         let made = self.clock.now();
         held.data.apply(change, version, made, self.generated_replies_max_bytes());
+        self.record_send_usage(self.slot(grant.partition), &held.data);
 
         if let Some(log) = grant.log() {
             log.append(ReplicatedChange { version, made, body });
@@ -406,7 +424,10 @@ impl StateStore {
         self.departed_stalls().retain(|(_, until)| self.clock.now() < *until);
 
         for slot in &self.slots {
-            slot.lock().expire(self.clock.now());
+            let mut held = slot.lock();
+
+            held.expire(self.clock.now());
+            self.record_send_usage(slot, &held.data);
         }
     }
 }

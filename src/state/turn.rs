@@ -12,7 +12,7 @@ use super::data::rows::{MessageId, OutgoingMessage};
 use super::data::sends::KeySend;
 use super::handler::{TurnEvent, TurnInput};
 use crate::service::ServiceError;
-use crate::types::RequestId;
+use crate::types::{PartitionId, RequestId};
 
 /// The effect of a turn on a key's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -64,8 +64,8 @@ pub(crate) struct TurnEffects {
     pub(crate) sends: Vec<RequestedSend>,
     /// The received send that the turn has handled, or that an operator skips.
     pub(crate) finished_send: Option<(MessageId, Arc<KeySend>)>,
-    /// Drops the key's waiting sends. Only an operator does this.
-    pub(crate) discards_sends: bool,
+    /// Drops the key's received sends, and its outgoing ones for these partitions. Only an operator does this.
+    pub(crate) discards_sends: Option<Vec<PartitionId>>,
 }
 
 /// The state of one key during a call, timer, send or stream message.

@@ -2,6 +2,9 @@
 //!
 //! A member announces them in its record; see `coord::MemberFacts`.
 
+/// The label of a stateful node that understands the rows of sends and of named timers.
+pub(crate) const SENDS: &str = "sends";
+
 /// A feature that some releases lack. Add a variant for each new feature that an older member would mishandle.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -395,18 +395,18 @@ guards! {
     ///
     /// Without it: a repeated delivery takes effect twice.
     SendMarks = "send-marks",
-    /// A delivery is acknowledged only once it is replicated and synced (`state::delivery`).
+    /// A delivery or its repeat is acknowledged only once it is replicated and synced (`state::delivery`).
     ///
     /// Without it: the source deletes a send that the target then loses.
     AckAfterSync = "ack-after-sync",
-    /// A repeated delivery also waits until the first one is replicated and synced (`state::delivery`).
-    ///
-    /// Without it: the source deletes a send that the target then loses.
-    RepeatAckAfterSync = "repeat-ack-after-sync",
     /// The turn of a send may send when calls no longer may (`state::data::send_limits`).
     ///
     /// Without it: a refund waits for room that only its own turn can make.
     RoomForReplies = "room-for-replies",
+    /// The turns of a full inbox may send beyond their partition's limit (`state::data::send_limits`).
+    ///
+    /// Without it: keys that fan out to each other wait for each other's room.
+    FullInboxRuns = "full-inbox-runs",
     /// A partition that an export holds accepts no sends (`state::delivery`).
     ///
     /// Without it: a busy ring cannot be exported.

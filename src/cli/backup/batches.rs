@@ -17,9 +17,11 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::state::FileSummary;
 
 const BATCH_MAX_RECORDS: usize = 2048;
+/// The records of a key wait in its queue at the owner.
+const UNORDERED_PER_KEY_MAX: u64 = 32;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 
-/// No two of its records have the same key, so they can be stored and retried in any order.
+/// Its records can be stored and retried in any order, because those that need one have distinct keys.
 pub(super) type Batch<R> = Vec<NumberedRecord<R>>;
 
 /// `None` is the end of the file. An error is the last item.
@@ -159,7 +161,8 @@ fn read_all<R: Record>(
     while let Some(numbered) = reader.next_record::<R>()? {
         let Some(key) = numbered.record.key().filter(|key| key.starts_with(prefix)) else { continue };
 
-        let key_hash = xxh3_64(key);
+        let place = (!numbered.record.needs_order()).then_some(numbered.line % UNORDERED_PER_KEY_MAX);
+        let key_hash = (xxh3_64(key), place);
         let is_repeated = key_hashes.contains(&key_hash);
 
         if is_repeated || batch.len() == BATCH_MAX_RECORDS || bytes >= pacing.bytes() {

@@ -140,7 +140,8 @@ impl<'a> StateSource<'a> {
         // The census waits for a failover, during which the other partitions must not be held.
         self.take_censuses().await?;
 
-        let cut = match RingCut::take(&self.state, censuses, RandomSource::real().number()).await {
+        let export_id = RandomSource::real().number();
+        let cut = match RingCut::take(&self.state, censuses, export_id, self.connection.pacing.timeout()).await {
             Ok(Some(cut)) => cut,
             Err(error) if !is_transient(&error) => return Err(call_failure(error)),
             Ok(None) | Err(_) => return Ok(false),

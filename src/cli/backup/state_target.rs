@@ -42,6 +42,8 @@ impl<'a> StateTarget<'a> {
         let censuses = connection.query_all(|partition| state.census(partition, "")).await?;
         let plan =
             ImportPlan::new(summary, prefix, &censuses).map_err(|problem| CliError::new(Code::NotSafe, problem))?;
+        check_earlier_imports(&plan, overwrite)?;
+
         let keeps_ids = connection.query_all(|partition| state.begin_import(partition, &plan)).await?;
 
         if keeps_ids.contains(&false) {
@@ -53,6 +55,22 @@ impl<'a> StateTarget<'a> {
 
         Ok(Self { connection, state, overwrite, plan })
     }
+}
+
+fn check_earlier_imports(plan: &ImportPlan, overwrite: bool) -> Result<(), CliError> {
+    const IGNORED: &str = "the ring has imported this file with sends before, and skips all of its records";
+    const PAUSED: &str = "the import of another file is unfinished, so the ring runs no timers, sends or messages; \
+                          repeat that import, or use a new ring";
+
+    if plan.is_ignored() && overwrite {
+        return Err(CliError::new(Code::NotSafe, format!("{IGNORED}; to go back to the file, use a new ring")));
+    }
+
+    if let Some(warning) = plan.is_ignored().then_some(IGNORED).or(plan.leaves_ring_paused().then_some(PAUSED)) {
+        let _ = writeln!(io::stderr(), "nats-ring: {warning}");
+    }
+
+    Ok(())
 }
 
 /// Returns the positions in the order of their partitions, provided that they are all of one export.

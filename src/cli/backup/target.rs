@@ -16,7 +16,7 @@ pub(super) enum Outcome {
 pub(super) trait Target {
     type Record: Record;
 
-    /// Makes one attempt to store records of distinct keys, and returns their results in order.
+    /// Makes one attempt to store the records of a batch, and returns their results in order.
     async fn store(
         &mut self,
         batch: &[NumberedRecord<Self::Record>],

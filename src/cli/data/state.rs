@@ -99,7 +99,7 @@ struct DeleteArgs {
 struct SkipArgs {
     #[command(flatten)]
     target: KeyArgs,
-    /// Instead discard all of the key's waiting sends, received and outgoing, whether they have failed or not
+    /// Instead discard all sends that the key has received, and its own that cannot be delivered
     #[arg(long)]
     all_sends: bool,
 }
@@ -216,6 +216,7 @@ fn describe_waiting(work: &WaitingWork) -> String {
     let when = if work.next_attempt.is_zero() { "now".to_owned() } else { format!("in {:.1?}", work.next_attempt) };
 
     match &work.last_error {
+        Some(reason) if work.attempts == 0 => format!("waiting  {event}{behind}: {reason}"),
         Some(error) => format!("waiting  {event}{behind}: retry {when}; attempt {} failed: {error}", work.attempts),
         None => format!("waiting  {event}{behind}: due {when}"),
     }
@@ -250,20 +251,23 @@ async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArg
 }
 
 async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
-    if !connect(&client).await?.skip_message(&key).await.map_err(call_failure)? {
+    let (was_skipped, send) = connect(&client).await?.skip(&key).await.map_err(call_failure)?;
+
+    if !was_skipped {
         let message = format!(
             "key '{}' has no message that failed in ring '{}', and no failing send to it; for a consumed message, use \
-             'nats-ring stream skip'",
+             'nats-ring stream skip', and for a timer, fix the worker or the state",
             one_line(&key),
             client.platform
         );
         return Err(CliError::new(Code::NotFound, message).into());
     }
 
+    let skipped = send.unwrap_or_else(|| format!("a message of '{key}'"));
     let mut output = client.output();
     match output.json {
         true => output.document(&json!({ "key": key, "skipped": true })),
-        false => output.line(&format!("discarded a message of '{}' in ring '{}'", one_line(&key), client.platform)),
+        false => output.line(&format!("discarded {} in ring '{}'", one_line(&skipped), client.platform)),
     }
 }
 
@@ -277,7 +281,11 @@ async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
     let mut output = client.output();
     match output.json {
         true => output.document(&json!({ "key": key, "skipped": true, "sends": count })),
-        false => output.line(&format!("discarded {count} sends of '{}' in ring '{}'", one_line(&key), client.platform)),
+        false => output.line(&format!(
+            "discarded {count} sends of '{}' in ring '{}'; more may arrive from their senders",
+            one_line(&key),
+            client.platform
+        )),
     }
 }
 

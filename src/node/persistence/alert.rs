@@ -32,7 +32,12 @@ impl PersistenceAlert {
     pub(in crate::node) fn unused_files(&self) -> Option<String> {
         let conditions = self.conditions();
         let (newest, older) = conditions.unused.split_last()?;
-        let more = if older.is_empty() { String::new() } else { format!(" and {} older ones like it", older.len()) };
+
+        // A later start moves aside only the files that an earlier one has left.
+        let describe_older = |oldest: &PathBuf| {
+            format!(" and {} older ones with other files, starting with {}", older.len(), oldest.display())
+        };
+        let more = older.first().map(describe_older).unwrap_or_default();
 
         Some(format!("files that the node could not use are in the directory {}{more}", newest.display()))
     }

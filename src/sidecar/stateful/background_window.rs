@@ -4,9 +4,12 @@
 //! behind that queue, and turns at its end would time out. The health check shows how long the queue is.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// The size while few turns are running.
 const IDLE_SIZE: usize = 4;
+/// A turn that succeeds within this time has not waited long in the worker's queue.
+const QUICK_TURN: Duration = Duration::from_millis(20);
 
 pub(super) struct BackgroundWindow {
     size: AtomicUsize,
@@ -17,6 +20,15 @@ pub(super) struct BackgroundWindow {
 
 /// Counts a turn as running until it is dropped.
 pub(super) struct WindowEntry<'a>(&'a BackgroundWindow);
+
+impl WindowEntry<'_> {
+    /// A quick turn widens a full window, so that a fan-out does not wait for several health checks.
+    pub(super) fn succeed(self, duration: Duration) {
+        if duration <= QUICK_TURN && self.0.running.load(Ordering::Relaxed) >= self.0.size() {
+            self.0.size.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
 
 impl Drop for WindowEntry<'_> {
     fn drop(&mut self) {
@@ -54,6 +66,19 @@ impl BackgroundWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_quick_success_in_a_full_window_widens_it_between_health_checks() {
+        let window = BackgroundWindow::default();
+        let _others = [window.enter(), window.enter(), window.enter()];
+
+        let sizes = [QUICK_TURN * 2, QUICK_TURN, QUICK_TURN].map(|duration| {
+            window.enter().succeed(duration);
+            window.size()
+        });
+
+        assert_eq!(sizes, [4, 5, 5]);
+    }
 
     #[test]
     fn the_window_doubles_while_it_is_full_and_halves_under_congestion() {

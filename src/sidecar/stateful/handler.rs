@@ -515,13 +515,19 @@ impl RawHandler for StatefulWorker {
         };
 
         let is_background = matches!(input.event, TurnEvent::Timer(_) | TurnEvent::Send(..));
-        let _entry = is_background.then(|| self.background_window.enter());
+        let background = is_background.then(|| (self.background_window.enter(), BootClock.now()));
 
         // Half of the caller's time is left for the worker.
-        timeout(limit, self.run_turn(&input, remaining / 2)).await.unwrap_or_else(|_| {
+        let output = timeout(limit, self.run_turn(&input, remaining / 2)).await.unwrap_or_else(|_| {
             let reason = format!("the worker did not respond within {:?}", self.limits.timeout);
             Err(own_failure(&input, &reason))
-        })
+        })?;
+
+        if let Some((entry, started_at)) = background {
+            entry.succeed(BootClock.now().since(started_at));
+        }
+
+        Ok(output)
     }
 
     fn operations(&self) -> Vec<&'static str> {

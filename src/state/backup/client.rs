@@ -27,7 +27,7 @@ const REQUEST_MAX_LANES: usize = 1024;
 pub(crate) struct StateBackupClient {
     caller: Arc<dyn Caller>,
     client: StateClient,
-    pub(super) timeout: Duration,
+    timeout: Duration,
     /// The key by which each partition is addressed.
     partition_keys: Vec<String>,
 }
@@ -43,9 +43,9 @@ impl StateBackupClient {
     pub(crate) async fn census(&self, partition: PartitionId, prefix: &str) -> Result<StateCensus, CallError> {
         let response =
             self.client.request(self.key_of(partition), CENSUS_OPERATION, encode(&prefix)?, Resend::Read).await?;
-        let (census, has_received_sends) = decode_extended(&response)?;
+        let (census, details) = decode_extended(&response)?;
 
-        Ok(StateCensus { has_received_sends, ..census })
+        Ok(StateCensus { details, ..census })
     }
 
     pub(super) async fn hold(&self, partition: PartitionId, request: HoldRequest) -> Result<SendMarks, CallError> {
@@ -82,7 +82,7 @@ impl StateBackupClient {
         Ok((response, marks))
     }
 
-    /// Stores items of distinct keys with one message per owner. A result is false if the key keeps what it has.
+    /// Stores items in any order, with one message per owner. A result is false if the key keeps what it has.
     pub(crate) async fn import(
         &self,
         plan: &ImportPlan,

@@ -39,6 +39,7 @@ impl<'a> RingCut<'a> {
         client: &'a StateBackupClient,
         censuses: &[StateCensus],
         export_id: u64,
+        hold: Duration,
     ) -> Result<Option<Self>, CallError> {
         let hold_all = |duration| {
             let request = move || HoldRequest { export_id, duration, retained: None };
@@ -46,7 +47,7 @@ impl<'a> RingCut<'a> {
         };
 
         let hold_and_freeze = async {
-            let marks = hold_all(client.timeout).await?;
+            let marks = hold_all(hold).await?;
             let frozen =
                 query_all(censuses, |partition, census| client.export_page(partition, census, "", None, 0)).await?;
 

@@ -18,7 +18,7 @@ use crate::state::inspection::encode;
 use crate::state::subjects::message_id;
 use crate::types::{Epoch, RequestId, Version};
 
-/// Takes a prefix. Returns a `StateCensus`, extended by its `has_received_sends`.
+/// Takes a prefix. Returns a `StateCensus`, extended by its `details`.
 pub(super) const CENSUS_OPERATION: &str = "$census";
 /// Takes an `ExportRequest`, extended by whether the caller knows of sends and named timers. Returns an
 /// `ExportResponse`, extended by `PageDetails`.
@@ -44,7 +44,13 @@ pub(crate) struct StateCensus {
     pub(super) import_fingerprint: Option<u64>,
     /// `None` if the owner runs a release without sends.
     #[serde(skip)]
-    pub(super) has_received_sends: Option<bool>,
+    pub(super) details: Option<CensusDetails>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct CensusDetails {
+    has_received_sends: bool,
+    pub(super) is_importing: bool,
 }
 
 impl StateCensus {
@@ -61,12 +67,15 @@ impl StateCensus {
             epoch: grant.epoch(),
             oldest_epoch: data.history().first().map(|oldest| oldest.epoch),
             import_fingerprint: data.applied.import_status.as_ref().map(|status| status.fingerprint),
-            has_received_sends: Some(!data.sends.marks().is_empty()),
+            details: Some(CensusDetails {
+                has_received_sends: !data.sends.marks().is_empty(),
+                is_importing: data.is_importing(),
+            }),
         }
     }
 
     pub(crate) fn has_received_sends(&self) -> bool {
-        self.has_received_sends == Some(true)
+        self.details.is_some_and(|details| details.has_received_sends)
     }
 
     /// Whether the partition is like that of a new ring, given a census without a prefix.
@@ -144,7 +153,7 @@ pub(super) fn census(
 ) -> Result<UncommittedOutcome, ServiceError> {
     let census = StateCensus::of(&*executor.store.owned(grant)?, grant, prefix, consumes);
 
-    Ok(UncommittedOutcome { outcome: encode(&(census, census.has_received_sends)), version: census.version })
+    Ok(UncommittedOutcome { outcome: encode(&(census, census.details)), version: census.version })
 }
 
 pub(super) fn hold(

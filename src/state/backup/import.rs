@@ -8,7 +8,8 @@ use crate::consumer::{StreamOrigin, StreamPosition};
 use crate::service::{Grant, ServiceError};
 use crate::state::data::imported::{ImportStatus, SourcePosition};
 use crate::state::data::partition::PartitionState;
-use crate::state::data::rows::Row;
+use crate::state::data::rows::{MessageId, Row};
+use crate::state::data::sends::SendRow;
 use crate::state::durability;
 use crate::state::executor::{TurnExecutor, UncommittedOutcome};
 use crate::state::inspection::encode;
@@ -38,7 +39,7 @@ impl ImportId {
         if has_sends && !is_repeat && !census.is_unused() {
             return Err(
                 "the file has sends, which could take effect twice in a ring that is in use; import into a new \
-                        ring that runs without --consume, or keep only the states with jq -c 'select(has(\"state\"))'",
+                        ring that runs without --consume, or select keys without sends with --prefix",
             );
         }
 
@@ -50,7 +51,10 @@ impl ImportId {
         }
 
         if earlier_fingerprint.is_some() && !is_repeat {
-            return Err("the ring has the sends or stream positions of another export; import into a new ring");
+            return Err(
+                "the ring has the stream positions of another export, or has imported other records with sends; \
+                        import into a new ring",
+            );
         }
 
         Ok(())
@@ -91,6 +95,10 @@ pub(super) fn begin(
     ImportDetails { origin, has_sends }: ImportDetails,
     consumes: bool,
 ) -> Result<UncommittedOutcome, ServiceError> {
+    if has_sends {
+        executor.ring_with_sends()?;
+    }
+
     let held = executor.store.owned(grant)?;
     let census = StateCensus::of(&held, grant, "", consumes);
     id.check_accepted(has_sends, &census).map_err(ServiceError::bad_request)?;
@@ -110,6 +118,11 @@ pub(super) fn begin(
     let mut rows = vec![Row::ImportStatus(status)];
     rows.extend((!sources.is_empty()).then_some(Row::Position(start)));
     rows.extend(sources.into_iter().map(Row::ImportedPosition));
+
+    // A partition with a mark takes no calls while it is importing.
+    if has_sends {
+        rows.push(Row::Send(SendRow::Mark { source: grant.partition, through: MessageId::default() }));
+    }
 
     let has_origin = match origin {
         Some(origin) if origin.id == own_id => true,

@@ -38,14 +38,13 @@ pub(crate) struct ImportPlan {
     pub(super) id: ImportId,
     /// Whether all partitions are told when the import begins.
     pub(super) begins: bool,
-    /// The fingerprint that each partition had before.
-    earlier_fingerprints: Vec<Option<u64>>,
+    censuses: Vec<StateCensus>,
 }
 
 impl ImportPlan {
     /// Takes a census of every partition, without a prefix, so that none begins an import that another one rejects.
     pub(crate) fn new(file: FileSummary, prefix: &str, censuses: &[StateCensus]) -> Result<Self, String> {
-        let has_older_owner = censuses.iter().any(|census| census.has_received_sends.is_none());
+        let has_older_owner = censuses.iter().any(|census| census.details.is_none());
         if has_older_owner && (file.has_sends || file.has_named_timers) {
             return Err("the file has sends or named timers, which need release 0.6 or later on all nodes".to_owned());
         }
@@ -61,14 +60,31 @@ impl ImportPlan {
             _ => accepted.map(|()| true)?,
         };
 
-        let earlier_fingerprints = censuses.iter().map(|census| census.import_fingerprint).collect();
-        Ok(Self { file, id, begins, earlier_fingerprints })
+        Ok(Self { file, id, begins, censuses: censuses.to_vec() })
     }
 
     /// Whether the partition is told when the import is complete. An earlier run may have begun it.
     pub(super) fn finishes(&self, partition: PartitionId) -> bool {
-        self.begins || self.earlier_fingerprints[partition.index()] == Some(self.id.fingerprint)
+        self.begins || self.has_begun(&self.censuses[partition.index()])
     }
+
+    /// Whether all partitions ignore the file, because they have imported it.
+    pub(crate) fn is_ignored(&self) -> bool {
+        self.file.has_sends && self.censuses.iter().all(|census| self.has_begun(census) && !is_importing(census))
+    }
+
+    /// Whether the import of another file is unfinished, and stays so.
+    pub(crate) fn leaves_ring_paused(&self) -> bool {
+        !self.begins && self.censuses.iter().any(|census| !self.has_begun(census) && is_importing(census))
+    }
+
+    fn has_begun(&self, census: &StateCensus) -> bool {
+        census.import_fingerprint == Some(self.id.fingerprint)
+    }
+}
+
+fn is_importing(census: &StateCensus) -> bool {
+    census.details.is_some_and(|details| details.is_importing)
 }
 
 fn identify(file: &FileSummary, prefix: &str) -> Result<ImportId, String> {

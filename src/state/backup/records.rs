@@ -142,7 +142,7 @@ fn store_send(
     }
 
     let used_bytes = held.data.sends.usage().total_bytes();
-    if used_bytes > executor.store.quota_bytes() {
+    if used_bytes > executor.store.quota_bytes() && !executor.store.has_send_reserve() {
         return Err(no_room(executor, grant, used_bytes));
     }
 

@@ -1,6 +1,7 @@
 //! Exports and imports for the crate's simulation, with the requests of the commands but without their files.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -39,9 +40,9 @@ async fn connect(ring: &Ring) -> Result<(StateBackupClient, PartitionCount, Vec<
 
 impl SimulatedBackup {
     /// Fails if a request does, or a partition moves. `export_id` must be new.
-    pub async fn export(ring: &Ring, export_id: u64) -> Result<Self, BoxError> {
+    pub async fn export(ring: &Ring, export_id: u64, hold: Duration) -> Result<Self, BoxError> {
         let (client, partitions, censuses) = connect(ring).await?;
-        let cut = RingCut::take(&client, &censuses, export_id).await?.ok_or("a hold was lost")?;
+        let cut = RingCut::take(&client, &censuses, export_id, hold).await?.ok_or("a hold was lost")?;
         let mut backup = Self::default();
 
         for (partition, census) in partitions.ids().zip(censuses) {

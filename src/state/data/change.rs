@@ -115,11 +115,12 @@ impl PlannedChange {
         id: PartitionId,
         partition: &PartitionState,
         quota_bytes: u64,
+        has_send_reserve: impl FnOnce() -> bool,
     ) -> Result<(), ServiceError> {
         check_timer_count(self.named_timers)?;
 
         let usage = partition.sends.usage();
-        if usage.admits_turn(self.added_send_bytes, self.finished_send_bytes, quota_bytes) {
+        if usage.admits_turn(self.added_send_bytes, self.finished_send_bytes, quota_bytes, has_send_reserve) {
             return Ok(());
         }
 
@@ -210,8 +211,8 @@ fn plan_sends(
     version: Version,
     rows: &mut Vec<Row>,
 ) {
-    if effects.discards_sends {
-        rows.push(Row::Send(SendRow::Discarded { key: Arc::clone(key) }));
+    if let Some(targets) = effects.discards_sends.clone() {
+        rows.push(Row::Send(SendRow::Discarded { key: Arc::clone(key), targets }));
     }
 
     if let Some((position, _)) = effects.finished_send {

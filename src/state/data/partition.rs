@@ -104,6 +104,7 @@ pub(in crate::state) struct PartitionState {
     own_ids: BTreeSet<(u64, MessageId)>,
     message_bytes: u64,
     timer_count: usize,
+    named_timer_count: usize,
     /// The keys that have a timer.
     pub(in crate::state) timers: DueIndex,
     pub(in crate::state) sends: SendQueues,
@@ -166,6 +167,11 @@ impl PartitionState {
 
     pub(in crate::state) fn timer_count(&self) -> usize {
         self.timer_count
+    }
+
+    /// Whether only a node with the label `SENDS` can hold this data.
+    pub(in crate::state) fn needs_sends_label(&self) -> bool {
+        self.named_timer_count > 0 || self.sends.bytes() > 0
     }
 
     pub(in crate::state) fn due(&mut self, kind: DueKind) -> &mut DueIndex {
@@ -258,6 +264,7 @@ impl PartitionState {
         }
 
         self.timer_count = self.timer_count + timers.all().len() - old_timers.all().len();
+        self.named_timer_count = self.named_timer_count + timers.names().count() - old_timers.names().count();
         self.update_entry(key, |entry| entry.timers = timers);
     }
 

@@ -1,8 +1,10 @@
 //! How many sends may wait in a partition. Does no I/O.
 //!
-//! The limits are fractions of the quota, and apply in addition to it, so waiting sends take no room from calls. Full
-//! queues that wait for each other would deadlock. New work is therefore rejected early, which leaves room for the sends
-//! that existing sends cause.
+//! The limits are fractions of the quota, and apply in addition to it, so waiting sends take no room from calls.
+//!
+//! Full queues that wait for each other would deadlock. Two rules prevent that: only a full inbox refuses the fullest
+//! partition, and the turns that empty a full inbox do not wait. Those turns use the node's *reserve*. They stop only
+//! if sends multiply beyond that, as in an endless loop.
 
 use crate::types::guard::{self, Guard};
 
@@ -25,22 +27,43 @@ impl SendUsage {
         self.total_bytes() >= quota_bytes / 4
     }
 
+    /// The part of the node's reserve that these sends use.
+    pub(in crate::state) fn excess_bytes(self, quota_bytes: u64) -> u64 {
+        self.total_bytes().saturating_sub(quota_bytes / 2)
+    }
+
+    fn is_inbox_full(self, quota_bytes: u64) -> bool {
+        self.inbox_bytes >= quota_bytes / 8 * 3
+    }
+
     /// Whether a turn may add sends of `added_bytes`. `finished_bytes` is the size of the send that caused it, if any.
-    pub(in crate::state) fn admits_turn(self, added_bytes: u64, finished_bytes: Option<u64>, quota_bytes: u64) -> bool {
-        match finished_bytes.filter(|_| guard::holds(Guard::RoomForReplies)) {
-            None => added_bytes == 0 || !self.is_congested(quota_bytes),
-            // Without outgoing sends, only a turn can make room.
-            Some(bytes) => added_bytes <= bytes || self.total_bytes() < quota_bytes / 2 || self.outgoing_bytes == 0,
+    pub(in crate::state) fn admits_turn(
+        self,
+        added_bytes: u64,
+        finished_bytes: Option<u64>,
+        quota_bytes: u64,
+        has_reserve: impl FnOnce() -> bool,
+    ) -> bool {
+        let Some(finished_bytes) = finished_bytes.filter(|_| guard::holds(Guard::RoomForReplies)) else {
+            return added_bytes == 0 || !self.is_congested(quota_bytes);
+        };
+
+        if added_bytes <= finished_bytes || self.excess_bytes(quota_bytes) == 0 {
+            return true;
         }
+
+        self.is_inbox_full(quota_bytes) && has_reserve() && guard::holds(Guard::FullInboxRuns)
     }
 
-    /// Whether the inbox takes a delivery from a partition whose sends have `source_bytes`. In a cycle of congested
-    /// partitions, the fullest one can still deliver.
+    /// Whether the inbox takes a delivery from a partition whose sends have `source_bytes`.
     pub(in crate::state) fn admits_delivery(self, source_bytes: u64, quota_bytes: u64) -> bool {
-        let has_inbox_room = self.inbox_bytes < quota_bytes / 8 * 3;
-
-        has_inbox_room && (!self.is_congested(quota_bytes) || self.total_bytes() <= source_bytes)
+        !self.is_inbox_full(quota_bytes) && (!self.is_congested(quota_bytes) || self.total_bytes() <= source_bytes)
     }
+}
+
+/// The two limits are equal with the default settings.
+pub(in crate::state) fn reserve_bytes(quota_bytes: u64, memory_bytes: u64) -> u64 {
+    quota_bytes.saturating_mul(16).min(memory_bytes / 8)
 }
 
 /// The size of a delivery, unless one send is larger. An inbox exceeds its limit by no more.
@@ -55,16 +78,18 @@ mod tests {
     const QUOTA_BYTES: u64 = 800;
 
     #[test]
-    fn new_work_stops_at_a_quarter_and_growing_sends_at_half() {
-        let admitted = |outgoing_bytes, inbox_bytes| {
+    fn new_work_stops_at_a_quarter_and_growing_sends_at_half_unless_the_inbox_is_full() {
+        let admitted = |outgoing_bytes, inbox_bytes, has_reserve| {
             let usage = SendUsage { outgoing_bytes, inbox_bytes };
-            [None, Some(9), Some(10)].map(|finished_bytes| usage.admits_turn(10, finished_bytes, QUOTA_BYTES))
+            [None, Some(9), Some(10)]
+                .map(|finished_bytes| usage.admits_turn(10, finished_bytes, QUOTA_BYTES, || has_reserve))
         };
 
-        assert_eq!(admitted(100, 99), [true, true, true]);
-        assert_eq!(admitted(100, 100), [false, true, true]);
-        assert_eq!(admitted(200, 200), [false, false, true]);
-        assert_eq!(admitted(0, 400), [false, true, true]);
+        assert_eq!(admitted(100, 99, true), [true, true, true]);
+        assert_eq!(admitted(100, 100, true), [false, true, true]);
+        assert_eq!(admitted(200, 299, true), [false, false, true]);
+        assert_eq!(admitted(200, 300, true), [false, true, true]);
+        assert_eq!(admitted(200, 300, false), [false, false, true]);
     }
 
     #[test]

@@ -16,8 +16,6 @@ use super::rows::MessageId;
 use super::send_limits::SendUsage;
 use crate::types::{PartitionId, RequestId, Time};
 
-/// Announced by a node that understands the rows of sends and of named timers.
-pub(in crate::state) const SENDS: &str = "sends";
 /// The memory of a send apart from its text: its slots in a queue and the index, and its allocations.
 const SEND_OVERHEAD_BYTES: u64 = 320;
 const MARK_BYTES: u64 = 48;
@@ -78,9 +76,10 @@ pub(in crate::state) enum SendRow {
         key: Arc<str>,
         position: MessageId,
     },
-    /// Deletes the outgoing and the received sends of a key.
+    /// Deletes the received sends of a key, and its outgoing ones for `targets`.
     Discarded {
         key: Arc<str>,
+        targets: Vec<PartitionId>,
     },
 }
 
@@ -134,10 +133,6 @@ impl SendQueues {
         self.outgoing.values().map(|send| &send.from).chain(self.inbox.keys().map(|(key, _)| key))
     }
 
-    pub(in crate::state) fn count_of(&self, key: &str) -> usize {
-        self.keys().filter(|other| ***other == *key).count()
-    }
-
     /// The outgoing sends for `target` that follow `after`, oldest first.
     pub(in crate::state) fn outgoing_to(
         &self,
@@ -179,7 +174,7 @@ impl SendQueues {
             }
             SendRow::Mark { source, through } => _ = self.marks.insert(source, through),
             SendRow::Finished { key, position } => self.replace_received(&key, position, None),
-            SendRow::Discarded { key } => self.discard(&key),
+            SendRow::Discarded { key, targets } => self.discard(&key, &targets),
         }
     }
 
@@ -222,8 +217,8 @@ impl SendQueues {
         self.received_by(key).next().map(|(position, received)| (position, received.received_at))
     }
 
-    fn discard(&mut self, key: &Arc<str>) {
-        let of_key = self.outgoing.iter().filter(|(_, send)| send.from == *key);
+    fn discard(&mut self, key: &Arc<str>, targets: &[PartitionId]) {
+        let of_key = self.outgoing.iter().filter(|((target, _), send)| send.from == *key && targets.contains(target));
         for place in Vec::from_iter(of_key.map(|(place, _)| *place)) {
             self.replace_outgoing(place, None);
         }

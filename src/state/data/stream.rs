@@ -23,7 +23,9 @@ impl AppliedMessages {
     pub(in crate::state) fn check_import_finished(&self) -> Result<(), &'static str> {
         match self.import_status.as_ref().is_none_or(|status| status.unfinished_prefixes.is_empty()) {
             true => Ok(()),
-            false => Err("an import has not finished; repeat it while the workers run without --consume"),
+            false => {
+                Err("an import has not finished; repeat it with the same file, and without any --consume on the nodes")
+            }
         }
     }
 

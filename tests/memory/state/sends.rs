@@ -4,6 +4,7 @@ use futures::future::join_all;
 use nats_ring::coord::OnLoss;
 use nats_ring::rpc::traced;
 use nats_ring::state::EventKind;
+use nats_ring::testing::Link;
 use nats_ring::types::Consistency;
 use serde_json::{Value, json};
 
@@ -110,6 +111,18 @@ async fn one_turn_reaches_a_thousand_keys_that_all_respond_even_with_a_small_quo
 }
 
 #[tokio::test(start_paused = true)]
+async fn responses_that_queue_behind_further_fan_outs_do_not_deadlock() {
+    let fixture = ring_with_quota(4, SMALL_QUOTA_BYTES).await;
+    let response = send_to("room", &json!({"add": 1}));
+    let post = json!({"send": Vec::from_iter((0..20).map(|member| json!([member.to_string(), "run", response])))});
+
+    fixture.run("author", json!({"send": vec![json!(["room", "run", post]); 50]})).await.unwrap();
+    fixture.ring.advance(SECOND * 60).await;
+
+    assert_eq!(fixture.account("room").await.count, 1000);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failing_send_delays_only_the_sends_to_its_key_until_it_is_skipped() {
     let fixture = ring_with_quota(1, 8 << 20).await;
     let client = fixture.client();
@@ -168,14 +181,16 @@ async fn a_full_inbox_pushes_back_on_callers_and_loses_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn an_endless_loop_leaves_room_for_calls_and_an_operator_can_end_it() {
-    let fixture = ring_with_quota(1, SMALL_QUOTA_BYTES).await;
+    const QUOTA_BYTES: u64 = 8192;
+
+    let fixture = ring_with_quota(1, QUOTA_BYTES).await;
     fixture.run("loop", json!({"add": 1, "repeats_at": ["loop", "loop"]})).await.unwrap();
 
-    fixture.until("the alert", || fixture.has_alert("key 'loop'")).await;
-    fixture.run("other", json!({"padding_bytes": SMALL_QUOTA_BYTES / 2})).await.unwrap();
+    fixture.until("the loop has stopped", || fixture.has_alert("key 'loop' keeps failing")).await;
+    fixture.run("other", json!({"padding_bytes": QUOTA_BYTES / 2})).await.unwrap();
 
     let discarded = fixture.client().discard_sends("loop").await.unwrap();
-    assert!((50..100).contains(&discarded), "{discarded}");
+    assert!((16..=17).contains(&(discarded * 370 / QUOTA_BYTES)), "{discarded}");
 
     fixture.run("ann", send_to("bob", &json!({"add": 1}))).await.unwrap();
     fixture.until("the alert ends", || !fixture.has_alert("key 'loop'")).await;
@@ -245,4 +260,25 @@ async fn sends_flow_in_both_directions_after_a_partition_has_started_empty() {
     exchange(1).await;
 
     assert_eq!((fixture.account(&lost).await.count, fixture.account(&kept).await.count), (1, 6));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_delivery_is_not_acknowledged_before_the_replicas_have_the_first() {
+    let fixture = Fixture::three_nodes().await;
+    let owner = fixture.ring.node(&fixture.owner("bob"));
+    let replicas = fixture.others("bob");
+
+    let position = (1_u64, 1_u64, 0_u32);
+    let send = ("ann", "bob", "run", r#"{"add":1}"#, 7_u128, None::<&str>);
+    let batch = postcard::to_stdvec(&(0_u16, 0_u64, vec![(position, send)])).unwrap();
+    let deliver = async || owner.call("bob", "$deliver", batch.clone()).await.unwrap().payload;
+
+    replicas.iter().for_each(|name| fixture.ring.set_data_link(name, Link::Deaf));
+    for _ in 0..2 {
+        assert!(tokio::time::timeout(SECOND / 10, deliver()).await.is_err());
+    }
+
+    replicas.iter().for_each(|name| fixture.ring.set_data_link(name, Link::Up));
+    assert_eq!(postcard::from_bytes(&deliver().await), Ok(Ok::<(), String>(())));
+    assert_eq!(fixture.account("bob").await.count, 1);
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use nats_ring::state::{StateHandler, Stateful, Turn};
 use nats_ring::testing::TestRing;
+use nats_ring::types::Factor;
 use nats_ring::{Bytes, Request, Ring, ServiceError, async_trait, json};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,8 @@ pub(super) struct Payment {
     pub(super) amount: i64,
     /// How often it is sent back and forth.
     pub(super) refunds: usize,
+    /// How many sends each refund takes.
+    pub(super) fan_out: usize,
     pub(super) work_ms: u64,
     /// Lets a timer make the payment. It replaces another that is scheduled for the same account.
     pub(super) delay_ms: Option<u64>,
@@ -43,6 +46,8 @@ pub(super) struct Payment {
 #[derive(Clone)]
 pub(super) struct Bank {
     pub(super) quota_bytes: u64,
+    /// Otherwise all partitions share their logs, and a power failure takes them back to the same moment.
+    pub(super) has_one_replica: bool,
     /// The account whose credits fail at present.
     pub(super) failing: Arc<Mutex<Option<&'static str>>>,
 }
@@ -78,7 +83,8 @@ impl Bank {
         tokio::time::sleep(Duration::from_millis(payment.work_ms)).await;
 
         if let Some(refunds) = payment.refunds.checked_sub(1) {
-            pay(turn, &Payment { to: sender, refunds, ..payment });
+            let refund = Payment { to: sender, refunds, ..payment };
+            (0..refund.fan_out).for_each(|_| pay(turn, &refund));
         }
 
         match *self.failing.lock().unwrap() == Some(turn.key()) {
@@ -116,6 +122,10 @@ impl Workload for Bank {
     async fn start_node(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring {
         let service = Stateful::new(self.clone()).operations(["pay"]).internal(["credit"]).quota(self.quota_bytes);
         service.sync(storage == Storage::SyncedLog).start_in(ring, name).await.unwrap()
+    }
+
+    fn replicas(&self) -> Option<Factor> {
+        self.has_one_replica.then(|| Factor::new(1).unwrap())
     }
 
     fn record_fault(&self, _: Fault, description: String) {

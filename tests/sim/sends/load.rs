@@ -23,6 +23,7 @@ fn draw_payment(ring: &BankRing) -> Payment {
         to: ring.choose(&ACCOUNTS).unwrap().to_owned(),
         amount: ring.rng.up_to(100) as i64,
         refunds: ring.choose(&[0, 0, 1, 2]).unwrap(),
+        fan_out: if ring.rng.hits(0.03) { 6 } else { 1 },
         work_ms: ring.rng.up_to(20),
         delay_ms: ring.rng.hits(0.2).then(|| ring.rng.up_to(2000)),
     }

@@ -37,15 +37,15 @@ const EXPORT_IS_EXACT: &str = "an export has each send once";
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
 const CAUGHT: [(Guard, u64, &str); 10] = [
     (Guard::SendsInOrder, 0, EXACTLY_ONCE),
-    (Guard::SendAfterSync, 0, EXACTLY_ONCE),
+    (Guard::SendAfterSync, 1, EXACTLY_ONCE),
     (Guard::SendMarks, 0, EXACTLY_ONCE),
-    (Guard::AckAfterSync, 0, EXACTLY_ONCE),
+    (Guard::AckAfterSync, 14, EXACTLY_ONCE),
     (Guard::RoomForReplies, 0, PROGRESS),
+    (Guard::FullInboxRuns, 9, PROGRESS),
     (Guard::ExportHolds, 0, EXPORT_FINISHES),
-    (Guard::ImportPauses, 0, EXACTLY_ONCE),
+    (Guard::ImportPauses, 3, EXACTLY_ONCE),
     (Guard::ImportOnce, 0, EXACTLY_ONCE),
-    (Guard::ExportConfirms, 0, EXPORT_IS_EXACT),
-    (Guard::RepeatAckAfterSync, 0, EXACTLY_ONCE),
+    (Guard::ExportConfirms, 33, EXPORT_IS_EXACT),
 ];
 
 type BankRing = WorkerRing<Bank>;
@@ -53,7 +53,8 @@ type BankRing = WorkerRing<Bank>;
 async fn start_ring(seed: u64, number: u64, quota_bytes: u64) -> Result<BankRing, String> {
     let partitions = 1 + ((seed + number * 2) % 5) as u16;
     let builder = TestRing::builder().name(&format!("ring-{number}")).partitions(partitions);
-    let bank = |_: &TestRing| Bank { quota_bytes, failing: Arc::default() };
+    let has_one_replica = Storage::of_seed(seed) != Storage::Memory && seed % 7 < 2;
+    let bank = |_: &TestRing| Bank { quota_bytes, has_one_replica, failing: Arc::default() };
     let ring = BankRing::with(builder, seed + (number << 32), Storage::of_seed(seed), bank).await;
 
     for _ in 0..3 {
@@ -66,6 +67,10 @@ async fn start_ring(seed: u64, number: u64, quota_bytes: u64) -> Result<BankRing
 
 async fn inject_fault(ring: &BankRing) -> Verdict {
     match ring.storage {
+        _ if ring.workload.has_one_replica => {
+            faults::inject_one(ring, &[Fault::PowerFailure, Fault::PowerFailure, Fault::Drain]).await
+        }
+        _ if ring.rng.hits(0.3) => faults::inject_one(ring, &[Fault::CrashOnBadNetwork]).await,
         Storage::Memory => faults::inject_one(ring, &LOSSLESS).await,
         _ if ring.rng.hits(0.3) => faults::inject_one(ring, &[Fault::PowerFailure]).await,
         _ => faults::inject_one(ring, &[&LOSSLESS[..], &RESTARTS].concat()).await,
@@ -74,19 +79,24 @@ async fn inject_fault(ring: &BankRing) -> Verdict {
 
 /// Returns the exports that have succeeded.
 async fn export_through_faults(ring: &BankRing) -> Result<Vec<SimulatedBackup>, String> {
-    let export = async |node: &Ring| SimulatedBackup::export(node, ring.rng.number()).await;
+    let export = async |hold| {
+        ring.through_any_node(async |node| SimulatedBackup::export(node, ring.rng.number(), hold).await).await
+    };
 
     ring.ring.set_bus_faults(BusFaults { delay: Duration::from_millis(20), ..BusFaults::default() });
     ring.wait_up_to(LEASE / 2).await;
 
-    let first = ring.through_any_node(export).await.unwrap();
+    let first = export(LEASE).await.unwrap();
     let mut backups = vec![first.map_err(|error| format!("{EXPORT_FINISHES}: {error}"))?];
 
     inject_fault(ring).await?;
 
     let export_repeatedly = async {
         loop {
-            backups.extend(ring.through_any_node(export).await.and_then(Result::ok));
+            // The short hold ends too early.
+            let hold = ring.choose(&[LEASE, Duration::from_millis(10)]).unwrap();
+
+            backups.extend(export(hold).await.and_then(Result::ok));
             ring.wait_up_to(LEASE).await;
         }
     };

@@ -173,7 +173,7 @@ impl Site {
 
     /// In memory, a restart of all nodes makes the ring rebuild its state from the stream.
     async fn export_through_faults(&self, ring: &ShopRing) -> Verdict {
-        let export = async |node: &Ring| SimulatedBackup::export(node, ring.rng.number()).await;
+        let export = async |node: &Ring| SimulatedBackup::export(node, ring.rng.number(), TIMER_DELAY).await;
         let backup = during_fault(ring, retry(ring, "an export finishes", export)).await?;
         self.backup.replace(Some(backup));
 

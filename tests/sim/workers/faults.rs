@@ -18,6 +18,8 @@ pub(crate) enum Fault {
     /// A crash after the node's last changes have reached no replica.
     CrashUnheard,
     CrashOnSlowLink,
+    /// A crash while most messages are lost or repeated.
+    CrashOnBadNetwork,
     CrashWhileDraining,
     Freeze,
     Cut(Link),
@@ -107,6 +109,14 @@ async fn inject(world: &WorkerRing<impl Workload>, fault: Fault, victim: &str) -
             ring.set_link_shape(victim, shape, shape);
             world.wait_up_to(LEASE * 3).await;
             crash_and_replace(world, victim).await;
+        }
+        Fault::CrashOnBadNetwork => {
+            ring.set_bus_faults(BusFaults { loss: 0.4, duplicate: 0.9, ..unreliable_network(world) });
+            ring.advance(LEASE / 3).await;
+            world.crash(victim).await;
+
+            ring.set_bus_faults(BusFaults::default());
+            replace(world, victim).await;
         }
         Fault::CrashWhileDraining => {
             ring.node(victim).drain();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
 use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{TestRing, TestRingBuilder};
-use nats_ring::types::{Consistency, RandomSource};
+use nats_ring::types::{Consistency, Factor, RandomSource};
 use nats_ring::{BoxError, Ring};
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +34,11 @@ pub(super) fn ensure(holds: bool, invariant: &str, details: impl FnOnce() -> Str
 pub(super) trait Workload {
     async fn start_node(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring;
     fn record_fault(&self, fault: Fault, description: String);
+
+    /// `None` for the default.
+    fn replicas(&self) -> Option<Factor> {
+        None
+    }
 }
 
 /// Where the nodes keep their state.
@@ -97,11 +102,14 @@ impl<W: Workload> WorkerRing<W> {
         config.on_loss = if storage == Storage::Memory { OnLoss::Accept } else { OnLoss::Wait };
 
         let ring = builder.build();
+        let workload = workload_in(&ring);
+        config.replicas = workload.replicas().or(config.replicas);
+
         let record = Record::Config(Ok(config)).encode();
         ring.store().cas(&Key::Config.text(), Revision::NONE, record, LEASE).await.unwrap();
 
         Self {
-            workload: workload_in(&ring),
+            workload,
             rng: ring.fork_rng(),
             ring,
             storage,

@@ -23,6 +23,11 @@ pub(in crate::cli::backup) trait Record: Sized + Send + 'static {
     /// The size of its value, state or message body.
     fn value_bytes(&self) -> usize;
 
+    /// Whether it must be stored after the earlier records of its key.
+    fn needs_order(&self) -> bool {
+        true
+    }
+
     /// Adds what a ring must know of the record before the import begins.
     fn summarize(&self, _line: u64, _summary: &mut FileSummary) {}
 }

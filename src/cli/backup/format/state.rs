@@ -281,6 +281,11 @@ impl Record for StateRecord {
         }
     }
 
+    /// A send has its position.
+    fn needs_order(&self) -> bool {
+        !matches!(self, Self::Send { .. })
+    }
+
     fn summarize(&self, line: u64, summary: &mut FileSummary) {
         // With a fixed time, every run gets the same summary.
         if let Some((key, item)) = self.to_item(line, SystemTime::UNIX_EPOCH) {

@@ -94,7 +94,7 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ("send-received", vec![Row::Send(SendRow::Received { position: id, send: super::send().into() })]),
         ("send-mark", vec![Row::Send(SendRow::Mark { source: partition, through: id })]),
         ("send-finished", vec![Row::Send(SendRow::Finished { key: key(), position: id })]),
-        ("sends-discarded", vec![Row::Send(SendRow::Discarded { key: key() })]),
+        ("sends-discarded", vec![Row::Send(SendRow::Discarded { key: key(), targets: vec![partition] })]),
     ]
 }
 

@@ -119,3 +119,23 @@ app.add_url_rule("/call/open", "open", lambda: {"state": "open", "timers": {"dea
     shows(ring.node("w1"), "/v1/state/paid", r#""waiting":[]"#).await;
     assert_eq!(ring.state("w1", "paid").await, "approved");
 }
+
+#[tokio::test]
+async fn a_ring_whose_import_has_failed_runs_no_turn_and_says_so_at_the_next_import() {
+    const STATE: &str = r#"{"key":"ann","state":1}"#;
+    const SEND: &str = r#"{"key":"bob","send":{"from":"ann","operation":"add","body":"{\"by\":1}"}}"#;
+    const FORBIDDEN: &str = r#"{"key":"ann","message":{"subject":"forbidden","body":""}}"#;
+
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let import = async |lines: &[&str], code| {
+        let file = ring.folder_of("files").join("edited.jsonl");
+        std::fs::write(&file, lines.join("\n")).unwrap();
+
+        ring.billing.run(&format!("import {}", file.display()), code).await
+    };
+
+    assert!(import(&[SEND, STATE, FORBIDDEN], 2).await.contains("line 3"));
+    assert!(import(&[STATE], 0).await.contains("the import of another file is unfinished"));
+    assert!(ring.billing.run("state get bob --explain", 0).await.contains("waits for an import"));
+    assert_error(&ring.call("w1", "add", &json!({ "key": "cy", "by": 1 })).await, "unavailable", "has not finished");
+}

@@ -214,8 +214,9 @@ async fn restore_with_other_partitions(ring: &mut StatefulRing) {
     let node = ring.spawn("t1", "--platform target --partitions 3 --lease 10s --worker-timeout 20s", FLAKY_WALLET);
     node.wait_ready(LIMIT).await;
 
-    for report in ["skipped 0", "imported 0"] {
-        assert!(ring.billing.run(&format!("import {path} --platform target --overwrite"), 0).await.contains(report));
+    for (flag, code, report) in [("", 0, "skipped 0"), ("", 0, "imported 0"), ("--overwrite", 11, "imported this file")]
+    {
+        assert!(ring.billing.run(&format!("import {path} --platform target {flag}"), code).await.contains(report));
 
         eventually(LIMIT, "all money is in the wallets", || async {
             let money = exported_money(ring, &format!("{path}.restored"), "--platform target").await;

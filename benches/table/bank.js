@@ -1,5 +1,6 @@
 // The worker with which state_rates.py measures transfers. `send` and `publish` debit a key, and credit another in that
-// way. GET /totals returns the turns so far, and the microseconds from each timed debit to its credit since the last one.
+// way. GET /totals returns the turns so far, and the microseconds from each timed debit to its credit since the last
+// one.
 const { createServer } = require("node:http");
 const { text } = require("node:stream/consumers");
 

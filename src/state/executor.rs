@@ -108,15 +108,10 @@ impl TurnExecutor {
 
     /// Fails if the partition takes no calls. Returns a kind of work whose last attempt found the key's queue full.
     fn admit(&self, grant: &Grant, key: &str) -> Result<Option<DueKind>, ServiceError> {
-        let data = &mut self.store.owned(grant)?.data;
+        let mut held = self.store.owned(grant)?;
+        held.check_takes_calls()?;
 
-        // The import would skip a key that a call has created, but not the sends that its state accounts for.
-        if data.is_importing() && !data.sends.marks().is_empty() {
-            let message = "not executed: the import of a file with sends has not finished; wait for it, or repeat it";
-            return Err(ServiceError::new(ErrorCode::Unavailable, message));
-        }
-
-        Ok(DueKind::ALL.into_iter().find(|kind| data.due(*kind).take_crowded_out(key)))
+        Ok(DueKind::ALL.into_iter().find(|kind| held.data.due(*kind).take_crowded_out(key)))
     }
 
     /// Runs a call, and gives its outcome the form that its caller takes.
@@ -301,8 +296,8 @@ impl TurnExecutor {
 
         let Some(node) = ring.member_without_label(SENDS) else { return Ok(ring) };
         Err(ServiceError::internal(format!(
-            "nothing was changed: sends and named timers need release 0.6 or later on all nodes; upgrade {node}, or run \
-             'nats-ring forget {node}' if it will not return"
+            "nothing was changed: sends and named timers need release 0.6 or later on all nodes; upgrade {node}, or \
+             run 'nats-ring forget {node}' if it will not return"
         )))
     }
 

@@ -95,6 +95,17 @@ impl HeldPartition {
         self.grant.as_ref().filter(|grant| grant.has_started() && grant.is_current() && !self.releasing.is_cancelled())
     }
 
+    /// An import would skip a key that a call or an operator has created, but not the sends that its state accounts
+    /// for.
+    pub(super) fn check_takes_calls(&self) -> Result<(), ServiceError> {
+        if self.data.is_importing() && !self.data.sends.marks().is_empty() {
+            let message = "not executed: the import of a file with sends has not finished; wait for it, or repeat it";
+            return Err(ServiceError::new(ErrorCode::Unavailable, message));
+        }
+
+        Ok(())
+    }
+
     /// The ID of the first ring in the series of exports and imports that has led to this one.
     pub(super) fn origin_id(&self, grant: &Grant) -> Uuid {
         self.data.applied.origin.as_ref().map_or(grant.token.ring, |origin| origin.id)

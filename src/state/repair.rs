@@ -38,6 +38,7 @@ impl TurnExecutor {
             return records::store(self, grant, key, &entry, request).await;
         }
 
+        self.store.owned(grant)?.check_takes_calls()?;
         durability::check_replicas(grant, self.commit_rule)?;
 
         let output = match request.operation.as_str() {

@@ -153,8 +153,8 @@ fn describe_pressure(partition: PartitionId, data: &PartitionState, quota_bytes:
 
 fn describe_rollback(node: &NodeName) -> String {
     format!(
-        "{node} runs a release before 0.6, and cannot replicate sends or named timers; upgrade or remove it, and stop no \
-         other node until then"
+        "{node} runs a release before 0.6, and cannot replicate sends or named timers; upgrade or remove it, and \
+         stop no other node until then"
     )
 }
 

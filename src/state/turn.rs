@@ -198,9 +198,9 @@ impl<S> Turn<S> {
         self.effects.timers.push(TimerUpdate::new(name, delay));
     }
 
-    /// Passes `operation` and `body` to [`StateHandler::call`](super::StateHandler::call) for `key`, after this turn has
-    /// committed. The send takes effect exactly once, and in order with the others from this key to that one. Its reply
-    /// is discarded. After any error it is retried, and delays the later sends to its key.
+    /// Passes `operation` and `body` to [`StateHandler::call`](super::StateHandler::call) for `key`, after this turn
+    /// has committed. The send takes effect exactly once, and in order with the others from this key to that one. Its
+    /// reply is discarded. After any error it is retried, and delays the later sends to its key.
     ///
     /// This turn fails if the key is invalid, the operation is a read or is not [listed](super::Stateful::internal), or
     /// there are more than 2,048 sends. It fails with `overloaded` while too many sends wait in this key's partition.

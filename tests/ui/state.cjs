@@ -56,17 +56,29 @@ test("a stuck key is listed as failing, and shows its cause and its last turns",
 
   const publish = [{ subject: "seen.<b>x</b>" }, { subject: "seen.y" }];
   await node.json("/v1/call/add", { key: "healthy", by: 1 });
-  await node.json("/v1/call/respond", { key: "stuck", text: JSON.stringify({ state: 7, timer: 3600, publish }) });
-  await eventually(async () => assert.equal((await node.json("/v1/state?failing=true")).keys.length, 1));
+
+  const send = [{ key: "stuck", operation: "add", body: "fail" }];
+  const timers = { "<i>remind</i>": 3600, pending_messages: 3600, state: 3600 };
+  const text = JSON.stringify({ state: 7, timer: 3600, timers, send, publish });
+  await node.json("/v1/call/respond", { key: "stuck", text });
+
+  await eventually(async () => {
+    const { waiting } = await node.json("/v1/state/stuck");
+    assert.equal(waiting.filter((work) => work.last_error).length, 2);
+  });
 
   const page = await site.open(node.url);
   await page.check("#state-failing");
   await page.click("#state-search button");
   await shows(page, "#state-status", /^Found 1 key\.$/);
 
+  await node.json("/v1/call/respond", { key: "stuck", text: "{}" });
   await page.click("#state-list tbody button");
   await shows(page, "#state-waiting", /publish seen\.<b>x<\/b> and 1 more Failed attempts \d+ Last error .+ Next attempt/);
+  await shows(page, "#state-waiting", /send add from stuck Failed attempts/);
+  await shows(page, "#state-facts", /Timer <i>remind<\/i> in /);
   await shows(page, "#state-turns", /call respond 1 ok/);
+  await shows(page, "#state-turns", /send add from stuck \d+ internal/);
   assert.equal(await page.inputValue("#state-value"), "7");
   await audit(page, "state-stuck");
 });

@@ -83,8 +83,8 @@ impl ImportFile {
         (check_receiver, receiver)
     }
 
-    /// Checks all lines, so that a bad one changes nothing. A pipe of cache entries is not checked, because that needs a
-    /// copy of it.
+    /// Checks all lines, so that a bad one changes nothing. A pipe of cache entries is not checked, because that needs
+    /// a copy of it.
     fn into_checked<R: Record>(
         self,
         prefix: &[u8],

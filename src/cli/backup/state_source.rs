@@ -1,7 +1,7 @@
 //! Exports the state of a stateful ring, each partition as it was at one moment.
 //!
-//! A partition's lines are held back until its last page, because a new owner must begin that partition again. In a ring
-//! that has had a send, the partitions depend on each other. They are read from a `RingCut`, and all begin again.
+//! A partition's lines are held back until its last page, because a new owner must begin that partition again. In a
+//! ring that has had a send, the partitions depend on each other. They are read from a `RingCut`, and all begin again.
 
 use std::io::{Seek, Write};
 use std::time::Duration;
@@ -153,7 +153,8 @@ impl<'a> StateSource<'a> {
         }
     }
 
-    /// Returns a partition that could not be read to its end. The others are read all the same, which frees their copies.
+    /// Returns a partition that could not be read to its end. The others are read all the same, which frees their
+    /// copies.
     async fn export_partitions(
         &self,
         censuses: &[StateCensus],

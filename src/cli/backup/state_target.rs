@@ -1,4 +1,5 @@
-//! Imports states, timers, sends, messages and stream positions into a stateful ring. Each reply waits for the replicas.
+//! Imports states, timers, sends, messages and stream positions into a stateful ring. Each reply waits for the
+//! replicas.
 //!
 //! The positions come first, so that no state is stored without them. `ImportPlan` says whether the partitions pause
 //! from then until the last step.

@@ -23,8 +23,9 @@ use crate::types::SharedSort;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Room for the field names, the ID and the timer.
 const REQUEST_OVERHEAD_BYTES: usize = 160;
-const UNSET_FIELDS_ERROR: &str = "is null, so the worker seems to send its unset fields as null, which would delete the \
-                                  state or timer; add \"nulls\": \"ignore\" to its /health, and delete with \"clear\"";
+const UNSET_FIELDS_ERROR: &str = "is null, so the worker seems to send its unset fields as null, which would delete \
+                                  the state or timer; add \"nulls\": \"ignore\" to its /health, and delete with \
+                                  \"clear\"";
 
 /// The meaning of a null `state` or `timer` in a response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]

@@ -2,8 +2,8 @@
 //! run as several processes.
 //!
 //! `contract` encodes a turn as a request, and decodes its result. `handler` sends those, `response` classifies the
-//! worker's responses, and `supervisor` checks the worker's health and restarts it. `background_window` keeps a burst of
-//! timers from filling the worker's queue, and `disconnects` tells a handler's panic from a crash.
+//! worker's responses, and `supervisor` checks the worker's health and restarts it. `background_window` keeps a burst
+//! of timers or sends from filling the worker's queue, and `disconnects` tells a handler's panic from a crash.
 
 mod background_window;
 mod contract;

@@ -19,7 +19,7 @@ use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::SourcePosition;
 use crate::state::data::sends::SendMarks;
 use crate::state::inspection::{decode, decode_extended, encode};
-use crate::types::{KeyHash, PartitionCount, PartitionId};
+use crate::types::{ErrorCode, KeyHash, PartitionCount, PartitionId};
 
 /// A request has this many positions and lanes at most, unless one position has more lanes.
 const REQUEST_MAX_LANES: usize = 1024;
@@ -49,7 +49,11 @@ impl StateBackupClient {
     }
 
     pub(super) async fn hold(&self, partition: PartitionId, request: HoldRequest) -> Result<SendMarks, CallError> {
-        self.client.call(self.key_of(partition), HOLD_OPERATION, encode(&request)?, Resend::Read).await
+        match self.client.call(self.key_of(partition), HOLD_OPERATION, encode(&request)?, Resend::Read).await {
+            // An owner that does not know holds accepts no sends either.
+            Err(error) if error.code() == ErrorCode::BadRequest.as_str() => Ok(SendMarks::new()),
+            result => result,
+        }
     }
 
     pub(super) fn partition_of(&self, key: &str) -> Option<PartitionId> {
@@ -105,8 +109,8 @@ impl StateBackupClient {
         Ok(replies.into_iter().map(|reply| Ok(decode(&reply?.payload)?)).collect())
     }
 
-    /// Tells a partition that the import begins, and gives it the file's stream positions. Returns false if it will give
-    /// messages other turn IDs than the exported ring did.
+    /// Tells a partition that the import begins, and gives it the file's stream positions. Returns false if it will
+    /// give messages other turn IDs than the exported ring did.
     pub(crate) async fn begin_import(&self, partition: PartitionId, plan: &ImportPlan) -> Result<bool, CallError> {
         if !plan.begins {
             return Ok(true);

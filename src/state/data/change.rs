@@ -104,7 +104,8 @@ impl PlannedChange {
         }
     }
 
-    /// The size of the key if it has named timers. A snapshot, an export and a report each have all of it in one message.
+    /// The size of the key if it has named timers. A snapshot, an export and a report each have all of it in one
+    /// message.
     pub(in crate::state) fn timed_key_bytes(&self) -> usize {
         if self.named_timers > 0 { self.new_key_bytes as usize } else { 0 }
     }
@@ -125,8 +126,8 @@ impl PlannedChange {
         }
 
         let message = format!(
-            "not executed: partition {id} has no room for more sends, because {} bytes of them are waiting; retry later, \
-             or see 'nats-ring alerts' and --state-quota",
+            "not executed: partition {id} has no room for more sends, because {} bytes of them are waiting; retry \
+             later, or see 'nats-ring alerts' and --state-quota",
             usage.total_bytes()
         );
 

@@ -73,7 +73,8 @@ pub(in crate::state) fn next_timer_id(turn: RequestId, name: Option<&str>) -> Op
     Some(RequestId::from_u128(hash & !CHAIN_BITS | place))
 }
 
-/// The ID of the turn for a send. It inherits its cause's place in a chain of timers, so that a chain through sends ends.
+/// The ID of the turn for a send. It inherits its cause's place in a chain of timers, so that a chain through sends
+/// ends.
 pub(in crate::state) fn send_id(cause: RequestId, index: u32, to: &str, operation: &str) -> RequestId {
     let identity = [&cause.get().to_le_bytes()[..], &index.to_le_bytes(), operation.as_bytes(), b"/", to.as_bytes()];
 

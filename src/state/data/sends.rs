@@ -1,8 +1,8 @@
 //! The sends of one partition.
 //!
 //! A turn adds its sends to the *outgoing* queue. The target's partition copies them to its *inbox*, and raises its
-//! *mark* for their source in the same change, so that it recognises a repeat. The source then deletes them. Epochs only
-//! grow, so a source that starts empty continues above all marks.
+//! *mark* for their source in the same change, so that it recognises a repeat. The source then deletes them. Epochs
+//! only grow, so a source that starts empty continues above all marks.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};

@@ -1,5 +1,5 @@
-//! Simulates sends and named timers. In each seed, a `bank` runs under `load` through faults, and is exported during the
-//! last of them. A ring with other partitions then imports one of those exports, also through a fault.
+//! Simulates sends and named timers. In each seed, a `bank` runs under `load` through faults, and is exported during
+//! the last of them. A ring with other partitions then imports one of those exports, also through a fault.
 //!
 //! `SIM_SEND_SEEDS=a..b` selects the seeds.
 

@@ -137,5 +137,6 @@ async fn a_ring_whose_import_has_failed_runs_no_turn_and_says_so_at_the_next_imp
     assert!(import(&[SEND, STATE, FORBIDDEN], 2).await.contains("line 3"));
     assert!(import(&[STATE], 0).await.contains("the import of another file is unfinished"));
     assert!(ring.billing.run("state get bob --explain", 0).await.contains("waits for an import"));
+    assert!(ring.billing.run("state set cy 1 --timeout 1s", 13).await.contains("has not finished"));
     assert_error(&ring.call("w1", "add", &json!({ "key": "cy", "by": 1 })).await, "unavailable", "has not finished");
 }

@@ -412,11 +412,12 @@ async fn sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded(rel
     .await;
     wait_for_state(&new, "target", json!(1)).await;
 
-    let arguments = format!("export {}", fixture.path("inconsistent.jsonl"));
+    let arguments = format!("export {}", fixture.path("state.jsonl"));
     let export = NodeProcess::spawn_command("export", fixture.billing.command_of(&release.program(), &arguments));
     export.wait_log("export it with 0.6 or later", LIMIT).await;
 
     let _rolled_back = NodeProcess::spawn_command("w1", fixture.command(&release.program(), "w1", FLAGS));
     new.wait_log("w1 runs a release before 0.6", LIMIT).await;
     assert!(fixture.billing.run("drain w2", 11).await.contains("their data could be lost"));
+    assert!(fixture.billing.run(&arguments, 0).await.contains("exported 13 records"));
 }

@@ -195,8 +195,11 @@ endif
 sim-state: ### simulate stateful rings; SEEDS=0..1000
 	SIM_STATE_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 
+# A node that is killed within a process leaves its files open, so each process runs only 50 seeds.
 sim-sends: ### simulate sends between keys, with exports and imports; SEEDS=0..1000
-	SIM_SEND_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
+	echo '$(or $(SEEDS),0..1000)' | \
+		awk -F '[.][.]' '{ while ($$1 + 50 < $$2) { print $$1 ".." ($$1 + 50); $$1 += 50 } print $$1 ".." $$2 }' | \
+		xargs -I {} env SIM_SEND_SEEDS={} $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
 
 sim-streams: ### simulate stream consumers; SEEDS=0..1000
 	SIM_STREAM_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
@@ -290,7 +293,7 @@ sim-short: ### run the simulation's seeds of `make checks`
 	SIM_SEEDS=7000000000..7000000040 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=8000000000..8000000060 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
-	SIM_SEND_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
+	$(MAKE) --no-print-directory sim-sends SEEDS=6..126
 	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	SIM_MEMORY_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 

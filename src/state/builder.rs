@@ -12,7 +12,7 @@ use super::executor::TurnExecutor;
 use super::handler::{RawHandler, StateHandler, TypedHandler};
 use super::publisher::{MessageSink, Publisher};
 use super::recent_turns::RecentTurns;
-use super::scheduler::Scheduler;
+use super::scheduler::DueScheduler;
 use super::service::StateService;
 use super::stats::Counters;
 use super::store::StateStore;
@@ -405,7 +405,7 @@ impl StateSettings {
 
         ring.spawn_background("state", async move {
             let executor = &service.executor;
-            let [timers, sends] = DueKind::ALL.map(|kind| Scheduler { executor, kind, concurrency, timeout });
+            let [timers, sends] = DueKind::ALL.map(|kind| DueScheduler { executor, kind, concurrency, timeout });
             let courier = Courier::new(executor);
             let publisher = Publisher::new(executor, &sink);
 

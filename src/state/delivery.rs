@@ -51,8 +51,10 @@ pub(super) async fn accept(
     }
 
     let held = executor.store.owned(grant)?;
-    let mark = held.data.sends.marks().get(&source).filter(|_| guard::holds(Guard::SendMarks));
-    sends.retain(|(position, _)| Some(position) > mark);
+    if guard::holds(Guard::SendMarks) {
+        let mark = held.data.sends.marks().get(&source);
+        sends.retain(|(position, _)| Some(position) > mark);
+    }
 
     let Some(&(through, _)) = sends.last() else {
         return respond(Ok(()), held.data.version(), guard::holds(Guard::AckAfterSync));

@@ -123,8 +123,14 @@ fn message_to_skip(held: &HeldPartition, key: &str) -> Option<MessageId> {
 
 fn send_to_skip(held: &HeldPartition, key: &Arc<str>) -> Option<(MessageId, Arc<KeySend>)> {
     let has_failed = held.data.sends.due.attempts_of(key)?.last_error.is_some();
+    if !has_failed {
+        return None;
+    }
 
-    held.data.sends.next_for(key).filter(|_| has_failed).inspect(|(_, send)| log_skipped(send))
+    let (position, send) = held.data.sends.next_for(key)?;
+    log_skipped(&send);
+
+    Some((position, send))
 }
 
 fn log_skipped(KeySend { from, to, operation, body, .. }: &KeySend) {

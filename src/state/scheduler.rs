@@ -63,7 +63,7 @@ impl AttemptSchedule {
     }
 }
 
-pub(super) struct Scheduler<'a> {
+pub(super) struct DueScheduler<'a> {
     pub(super) executor: &'a TurnExecutor,
     pub(super) kind: DueKind,
     /// Maximum number of attempts at once.
@@ -72,7 +72,7 @@ pub(super) struct Scheduler<'a> {
     pub(super) timeout: Duration,
 }
 
-impl Scheduler<'_> {
+impl DueScheduler<'_> {
     /// Never returns.
     pub(super) async fn run(&self) {
         let store = &self.executor.store;

@@ -119,7 +119,7 @@ impl StateStats {
             stats.fullest_partition_bytes = stats.fullest_partition_bytes.max(used_bytes);
         }
 
-        let rollback = older_member.filter(|_| needs_sends_label).map(describe_rollback);
+        let rollback = if needs_sends_label { older_member.map(describe_rollback) } else { None };
         let stall = stall.map(|stall| stall.description);
 
         stats.stall = rollback.or(stall).or(congestion).or_else(|| store.stream_problem());

@@ -42,7 +42,7 @@ enum StateCommand {
     Delete(DeleteArgs),
     /// Discard a key's message that no stream accepts, or else its failing send, and keep its state. After a timeout, a
     /// stream may have the message already
-    Skip(SkipArgs),
+    Skip(StateSkipArgs),
 }
 
 #[derive(Args)]
@@ -96,7 +96,7 @@ struct DeleteArgs {
 }
 
 #[derive(Args)]
-struct SkipArgs {
+struct StateSkipArgs {
     #[command(flatten)]
     target: KeyArgs,
     /// Instead discard all sends that the key has received, and its own that cannot be delivered
@@ -110,8 +110,8 @@ pub(in crate::cli) async fn run(args: StateArgs) -> CommandResult {
         StateCommand::Get(args) => get(args).await,
         StateCommand::Set(args) => set(args).await,
         StateCommand::Delete(args) => delete(args).await,
-        StateCommand::Skip(SkipArgs { target, all_sends: false }) => skip(target).await,
-        StateCommand::Skip(SkipArgs { target, all_sends: true }) => discard_sends(target).await,
+        StateCommand::Skip(StateSkipArgs { target, all_sends: false }) => skip(target).await,
+        StateCommand::Skip(StateSkipArgs { target, all_sends: true }) => discard_sends(target).await,
     }
 }
 

@@ -36,7 +36,7 @@ impl FileSummary {
 pub(crate) struct ImportPlan {
     pub(crate) file: FileSummary,
     pub(super) id: ImportId,
-    /// Whether all partitions are told when the import begins.
+    /// Whether all partitions are notified when the import begins.
     pub(super) begins: bool,
     censuses: Vec<StateCensus>,
 }
@@ -63,7 +63,7 @@ impl ImportPlan {
         Ok(Self { file, id, begins, censuses: censuses.to_vec() })
     }
 
-    /// Whether the partition is told when the import is complete. An earlier run may have begun it.
+    /// Whether the partition is notified when the import is complete. An earlier run may have begun it.
     pub(super) fn finishes(&self, partition: PartitionId) -> bool {
         self.begins || self.has_begun(&self.censuses[partition.index()])
     }

@@ -84,7 +84,10 @@ pub(in crate::state) async fn store(
 fn entry_effects(executor: &TurnExecutor, state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> TurnEffects {
     for timer in &mut timers {
         timer.delay = timer.delay.map(|delay| delay.min(TIMER_DELAY_MAX));
-        timer.id = timer.id.filter(|_| executor.has_portable_ids());
+
+        if timer.id.is_some() && !executor.has_portable_ids() {
+            timer.id = None;
+        }
     }
 
     timers.insert(0, TimerUpdate::new(None, None));

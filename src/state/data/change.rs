@@ -188,8 +188,10 @@ pub(in crate::state) fn check_timer_count(named_timers: usize) -> Result<(), Ser
 
 /// Also updates `timers`, apart from their deadlines.
 fn plan_timers(key: &Arc<str>, effects: &TurnEffects, version: Version, timers: &mut KeyTimers, rows: &mut Vec<Row>) {
-    let cancelled = timers.names().filter(|_| effects.cancels_named_timers);
-    let cancellations = Vec::from_iter(cancelled.map(|name| TimerUpdate::new(Some(name), None)));
+    let mut cancellations = Vec::new();
+    if effects.cancels_named_timers {
+        cancellations.extend(timers.names().map(|name| TimerUpdate::new(Some(name), None)));
+    }
 
     for TimerUpdate { name, delay, id } in cancellations.iter().chain(&effects.timers) {
         let identity = id.map_or(TimerIdentity::set_by(version), TimerIdentity::with_turn_id);

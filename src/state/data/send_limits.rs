@@ -44,8 +44,9 @@ impl SendUsage {
         quota_bytes: u64,
         has_reserve: impl FnOnce() -> bool,
     ) -> bool {
-        let Some(finished_bytes) = finished_bytes.filter(|_| guard::holds(Guard::RoomForReplies)) else {
-            return added_bytes == 0 || !self.is_congested(quota_bytes);
+        let finished_bytes = match finished_bytes {
+            Some(bytes) if guard::holds(Guard::RoomForReplies) => bytes,
+            _ => return added_bytes == 0 || !self.is_congested(quota_bytes),
         };
 
         if added_bytes <= finished_bytes || self.excess_bytes(quota_bytes) == 0 {

@@ -143,7 +143,7 @@ struct StateFields<'a> {
     #[serde(default)]
     timers: Vec<TimerFields>,
     #[serde(borrow)]
-    send: Option<SendFields<'a>>,
+    send: Option<ExportedSendFields<'a>>,
     #[serde(borrow)]
     message: Option<MessageFields<'a>>,
     stream_position: Option<SourcePosition>,
@@ -172,7 +172,7 @@ struct TimerFields {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SendFields<'a> {
+struct ExportedSendFields<'a> {
     from: Option<String>,
     to: Option<String>,
     id: Option<String>,
@@ -322,7 +322,9 @@ fn read_timers(
     Ok(timers)
 }
 
-fn read_send(SendFields { from, to, id, operation, body, encoding }: SendFields<'_>) -> Result<SendItem, String> {
+fn read_send(
+    ExportedSendFields { from, to, id, operation, body, encoding }: ExportedSendFields<'_>,
+) -> Result<SendItem, String> {
     let is_outgoing = to.is_some();
     let peer = from.xor(to).ok_or("field \"send\" needs either \"from\" or \"to\"")?;
     check_key(peer.as_bytes()).map_err(|error| error.message)?;

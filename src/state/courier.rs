@@ -1,8 +1,8 @@
 //! Delivers the committed sends of the partitions that this node owns, and deletes them once their targets have them.
 //!
 //! Each pair of partitions has at most one `delivery` in flight. Retries have a budget of their own, so a target that
-//! is down or full delays the others by one timeout at most. The next owner repeats whatever was not deleted. Start at
-//! `Courier::run_grant`.
+//! is down or full delays healthy ones only until its first attempts have failed. The next owner repeats whatever was
+//! not deleted. Start at `Courier::run_grant`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

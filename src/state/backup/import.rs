@@ -39,7 +39,7 @@ impl ImportId {
         if has_sends && !is_repeat && !census.is_unused() {
             return Err(
                 "the file has sends, which could take effect twice in a ring that is in use; import into a new \
-                        ring that runs without --consume, or select keys without sends with --prefix",
+                        ring that runs without --consume",
             );
         }
 

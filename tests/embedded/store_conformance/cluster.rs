@@ -21,7 +21,7 @@ async fn a_cluster_keeps_three_replicas_and_survives_the_loss_and_return_of_a_se
     let stream = jetstream.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();
     assert_eq!(stream.cached_info().config.num_replicas, 3);
 
-    let first = create(&store, "own.1").await;
+    let first = put_in_the_end(&store, "own.1", Revision::NONE).await;
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
 
     // The snapshot may come from a lagging server, in which case the missing writes follow as changes.
@@ -82,7 +82,7 @@ async fn an_isolated_server_is_not_mistaken_for_a_rollback() {
     let logs = tempfile::tempdir().unwrap();
     let (mut cluster, routes) = Routes::start(logs.path()).await;
     let everywhere = NatsStore::open(&cluster.connect().await, &ring(), None).await.unwrap();
-    let mut at = create(&everywhere, "own.1").await;
+    let mut at = put_in_the_end(&everywhere, "own.1", Revision::NONE).await;
     let mut stores = Vec::new();
 
     for n in 0..3 {
@@ -107,7 +107,7 @@ async fn without_a_metadata_leader_writes_and_replica_reads_work_but_leader_read
     let leader = stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_deref()).unwrap();
     let leader: usize = leader.strip_prefix("server-").unwrap().parse().unwrap();
     let store = NatsStore::open(&cluster.server(leader).connect().await, &ring(), Some(1)).await.unwrap();
-    let first = create(&store, "own.1").await;
+    let first = put_in_the_end(&store, "own.1", Revision::NONE).await;
 
     (0..3).filter(|n| *n != leader).for_each(|n| cluster.server(n).kill9());
     let leader_reads_fail = async {

@@ -37,7 +37,14 @@ pub(crate) async fn put_in_the_end(store: &dyn Store, key: &str, expected: Revis
         loop {
             match store.cas(key, expected, Bytes::from_static(b"after"), Duration::from_secs(1)).await {
                 Ok(revision) => return revision,
-                Err(CasError::Conflict) => return store.get(key).await.unwrap().unwrap().revision,
+                Err(CasError::Conflict) => {
+                    // The server that responds may lag.
+                    if let Ok(Some(entry)) = store.get(key).await
+                        && entry.revision > expected
+                    {
+                        return entry.revision;
+                    }
+                }
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }

@@ -30,7 +30,7 @@ mod wire;
 #[cfg(feature = "http")]
 pub(crate) use router::Pauses;
 pub use router::RoutedCall;
-pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit};
+pub(crate) use router::{AttemptPath, InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit};
 #[doc(hidden)]
 pub use router::{Router, RouterParts};
 pub(crate) use routes::Loss;

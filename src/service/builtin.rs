@@ -82,6 +82,9 @@ pub(crate) trait KeyQueueHooks: Sync {
     /// Whether the operation may run beside the key's other requests.
     fn skips_queue(&self, operation: &str) -> bool;
 
+    /// Whether the response waits for an event on purpose, so that its time is no latency.
+    fn is_long_poll(&self, operation: &str) -> bool;
+
     /// Whether the request is a first attempt, and certainly has not been executed under its request ID.
     fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool;
 

@@ -1,6 +1,7 @@
 //! Configures a stateful service, and starts its node and its background tasks.
 
 use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use super::stats::Counters;
 use super::store::StateStore;
 use super::streams::JetStreamSink;
 use super::subjects::PublishRules;
+use super::watch::owner::wait_permits;
 use crate::connect::StreamClient;
 use crate::consumer::{ConsumerError, NodeAccess, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
@@ -106,6 +108,7 @@ impl<H: StateHandler> Stateful<H> {
     }
 
     /// Adds operations that only read. Their replies are not recorded, and they fail if they change anything.
+    /// Clients can [watch](super::StateClient::watch) them.
     pub fn reads(mut self, operations: impl IntoIterator<Item = &'static str>) -> Self {
         self.handler.reads.extend(operations);
 
@@ -361,6 +364,8 @@ impl StateSettings {
             forward_headers: self.forward_headers.clone(),
             settings_label: self.settings_label.clone(),
             consumer: OnceLock::new(),
+            wait_permits: wait_permits(),
+            open_watches: AtomicU64::new(0),
         }))
     }
 

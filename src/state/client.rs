@@ -1,4 +1,4 @@
-//! Reads, lists, repairs and deletes the state of a stateful ring without calling its handler.
+//! Reads, lists, repairs and deletes the state of a stateful ring without calling its handler, and watches reads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,14 +13,15 @@ use super::inspection::{
     ListRequest, SET_OPERATION, SKIP_OPERATION,
 };
 use super::report::KeyReport;
-use crate::rpc::{CallError, CallOptions, Caller, Rejection, Resend, WRITE_TIMEOUT};
+use super::watch::hub::{ReplyHub, ReplyStream};
+use crate::rpc::{CallError, CallOptions, Caller, Resend, WRITE_TIMEOUT};
 use crate::service::ServiceError;
 use crate::types::RequestId;
 
 const LIST_LIMIT_MAX: usize = 1000;
 const CONCURRENT_PARTITIONS: usize = 16;
 
-/// An operator's access to the state of a [stateful](crate::state) ring. It shows only committed state.
+/// Inspects, repairs and watches the state of a [stateful](crate::state) ring. It shows only committed state.
 ///
 /// ```no_run
 /// use std::sync::Arc;
@@ -43,18 +44,23 @@ pub struct StateClient {
     timeout: Duration,
     /// `None` generates one for each change.
     request_id: Option<RequestId>,
+    watches: Arc<ReplyHub>,
 }
 
 impl StateClient {
     /// Creates a client that calls through a [`Ring`](crate::Ring) or a [`RingClient`](crate::RingClient).
     pub fn new(caller: Arc<dyn Caller>) -> Self {
-        Self { caller, timeout: WRITE_TIMEOUT, request_id: None }
+        let watches = ReplyHub::new(Arc::clone(&caller), WRITE_TIMEOUT);
+
+        Self { caller, timeout: WRITE_TIMEOUT, request_id: None, watches }
     }
 
     /// How long each request may take, including retries; 5 s by default.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
-        Self { timeout, ..self }
+        let watches = ReplyHub::new(Arc::clone(&self.caller), timeout);
+
+        Self { timeout, watches, ..self }
     }
 
     /// A client for one change, which has the caller's request ID.
@@ -94,6 +100,43 @@ impl StateClient {
         let report = report.as_deref().map(serde_json::from_str).transpose().map_err(ServiceError::internal)?;
 
         Ok(KeyReport { held, ..report.unwrap_or_default() })
+    }
+
+    /// Follows the reply of one of the handler's [reads](super::Stateful::reads), through moves, crashes and the key's
+    /// deletion. The first reply reflects every call that returned before this one began. Later ones are in order, and
+    /// skip the replies that were replaced before they were taken. Equal watches of a client and its clones share
+    /// their reads.
+    ///
+    /// # Errors
+    /// [`CallError`] if the key is invalid, `body` exceeds 4 KiB, or the owner responds that the operation is not a
+    /// read. Other failures are [events](super::ReplyEvent::Failed).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use futures::StreamExt;
+    /// use nats_ring::state::ReplyEvent;
+    ///
+    /// # async fn example(client: nats_ring::state::StateClient) -> Result<(), nats_ring::BoxError> {
+    /// let mut replies = client.watch("lobby", "messages", r#"{"last":20}"#).await?;
+    ///
+    /// while let Some(event) = replies.next().await {
+    ///     match event {
+    ///         ReplyEvent::Reply(json) => println!("{}", String::from_utf8_lossy(&json)),
+    ///         problem => eprintln!("{problem:?}"),
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn watch(&self, key: &str, operation: &str, body: impl Into<Bytes>) -> Result<ReplyStream, CallError> {
+        let mut replies = self.subscribe(key, operation, body.into())?;
+        replies.confirm().await?;
+
+        Ok(replies)
+    }
+
+    /// Like `watch`, without waiting for the owner.
+    pub(crate) fn subscribe(&self, key: &str, operation: &str, body: Bytes) -> Result<ReplyStream, ServiceError> {
+        self.watches.subscribe(key, operation, body)
     }
 
     /// Replaces or creates the key's state, and keeps its timers and messages. Runs in order with the key's turns.
@@ -232,13 +275,8 @@ impl StateClient {
     ) -> Result<Bytes, CallError> {
         let options = CallOptions { timeout: self.timeout, resend };
 
-        match self.caller.call_with(Bytes::copy_from_slice(key.as_bytes()), operation, payload, options).await {
-            Ok(reply) => Ok(reply.payload),
-            Err(CallError::Service(error)) if Rejection::of(&error).is_unknown_state_command() => {
-                let message = "not executed: an owner runs a release without this command; upgrade all nodes";
-                Err(ServiceError::bad_request(message).into())
-            }
-            Err(error) => Err(error),
-        }
+        let reply = self.caller.call_with(Bytes::copy_from_slice(key.as_bytes()), operation, payload, options).await;
+
+        Ok(reply.map_err(inspection::explain_unknown_command)?.payload)
     }
 }

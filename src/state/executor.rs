@@ -49,10 +49,10 @@ impl UncommittedOutcome {
 }
 
 /// A call for the handler.
-struct Call {
-    key: Arc<str>,
-    request: Request,
-    caller: CallerDetails,
+pub(super) struct Call {
+    pub(super) key: Arc<str>,
+    pub(super) request: Request,
+    pub(super) caller: CallerDetails,
 }
 
 /// How a call begins.
@@ -213,7 +213,7 @@ impl TurnExecutor {
     }
 
     /// Runs an operation that is declared as a read. It records nothing.
-    async fn read(&self, grant: &Grant, call: Call) -> Result<UncommittedOutcome, ServiceError> {
+    pub(super) async fn read(&self, grant: &Grant, call: Call) -> Result<UncommittedOutcome, ServiceError> {
         let Call { key, request, caller } = call;
         let (entry, version) = self.current_entry(grant, &key)?;
         let operation = request.operation.clone();
@@ -391,6 +391,6 @@ fn error_code_of(finished: &Result<UncommittedOutcome, ServiceError>) -> Option<
 }
 
 /// Whether the error is the handler's decision on the call, as opposed to a failure that a retry might not meet.
-fn is_rejection(error: &ServiceError) -> bool {
+pub(super) fn is_rejection(error: &ServiceError) -> bool {
     ErrorCode::named(&error.code).is_none_or(|code| code.executed() == Executed::No)
 }

@@ -47,6 +47,19 @@ pub(super) struct MessageTicket {
     pub(super) attempt: u32,
 }
 
+/// Wakes the watchers of a key when it is dropped.
+#[derive(Default)]
+struct ChangeSignal {
+    changed: CancellationToken,
+    expires_at: Time,
+}
+
+impl Drop for ChangeSignal {
+    fn drop(&mut self) {
+        self.changed.cancel();
+    }
+}
+
 /// One partition on this node.
 #[derive(Default)]
 pub(super) struct HeldPartition {
@@ -69,6 +82,7 @@ pub(super) struct HeldPartition {
     pub(super) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
     /// The copies that exports are reading, each with the time of its last use.
     frozen: Vec<(Arc<FrozenPartition>, Time)>,
+    watched_keys: BTreeMap<Arc<str>, ChangeSignal>,
     /// How often the data has been dropped, which invalidates a snapshot in progress.
     pub(super) resets: u64,
 }
@@ -79,14 +93,27 @@ impl HeldPartition {
         std::mem::replace(self, Self { data, resets: self.resets + 1, ..Self::default() })
     }
 
-    /// Forgets this owner's attempts.
+    /// Forgets this owner's attempts, and wakes its watchers.
     pub(super) fn release(&mut self) {
         self.grant = None;
         self.failed_messages.clear();
         self.failed_deliveries.clear();
+        self.watched_keys.clear();
         self.attempts = CallAttempts::default();
 
         DueKind::ALL.into_iter().for_each(|kind| self.data.due(kind).reset());
+    }
+
+    /// Is cancelled when the key changes or this ownership ends, and at the latest some time after `expires_at`.
+    pub(super) fn next_change_of(&mut self, key: Arc<str>, expires_at: Time) -> CancellationToken {
+        let signal = self.watched_keys.entry(key).or_default();
+        signal.expires_at = expires_at;
+
+        signal.changed.clone()
+    }
+
+    pub(super) fn wake_watchers_of(&mut self, key: &str) {
+        self.watched_keys.remove(key);
     }
 
     /// The grant, if timers may fire, and messages and sends leave. Until a partition has started, its previous owner
@@ -194,11 +221,12 @@ impl HeldPartition {
         self.frozen.retain(|(frozen, _)| frozen.version != version);
     }
 
-    /// Drops the replies whose retention has ended, and the copies and holds of abandoned exports.
+    /// Drops the replies whose retention has ended, and what abandoned exports and watches have left.
     pub(super) fn expire(&mut self, now: Time) {
         self.data.replies.expire(now);
         self.frozen.retain(|(_, last_used)| now.since(*last_used) < FROZEN_IDLE_TIMEOUT);
         self.holds.retain(|_, until| now < *until);
+        self.watched_keys.retain(|_, signal| now < signal.expires_at);
     }
 
     pub(super) fn next_version(&self, grant: &Grant) -> Version {

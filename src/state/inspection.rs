@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::data::partition::{KeyEntry, PartitionState};
+use crate::rpc::{CallError, Rejection};
 use crate::service::ServiceError;
 use crate::types::{SharedSort, Time};
 
@@ -139,6 +140,16 @@ pub(super) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned>(
     let extension = if rest.is_empty() { None } else { decode(rest)? };
 
     Ok((base, extension))
+}
+
+pub(super) fn explain_unknown_command(error: CallError) -> CallError {
+    match error {
+        CallError::Service(error) if Rejection::of(&error).is_unknown_state_command() => {
+            let message = "not executed: an owner runs a release without this command; upgrade all nodes";
+            ServiceError::bad_request(message).into()
+        }
+        error => error,
+    }
 }
 
 fn malformed(error: postcard::Error) -> ServiceError {

@@ -38,6 +38,7 @@
 //! - The API: `builder` starts a node, and `handler` and `turn` are what an application implements and uses.
 //! - Operators: `client` sends the messages in `inspection`. The owner changes a key in `repair`, and reads it in
 //!   `queries`, whose `report` includes the `recent_turns`.
+//! - `watch` follows the replies of reads.
 //! - `backup` serves and requests exports and imports.
 //! - `data` has a partition's contents and their format.
 //! - Execution: `store` has the `held` partitions and commits changes. `executor` runs a turn, `validation` checks its
@@ -79,6 +80,7 @@ mod streams;
 mod subjects;
 mod turn;
 mod validation;
+mod watch;
 
 #[cfg(feature = "cli")]
 pub(crate) use backup::plan::{FileSummary, ImportPlan};
@@ -114,3 +116,7 @@ pub(crate) use stats::StateStats;
 pub use turn::Turn;
 #[cfg(feature = "cli")]
 pub(crate) use turn::{RequestedSend, TimerUpdate, TurnEffects, Update};
+pub use watch::event::ReplyEvent;
+#[cfg(feature = "cli")]
+pub(crate) use watch::event::SharedEvent;
+pub use watch::hub::ReplyStream;

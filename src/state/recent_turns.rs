@@ -136,9 +136,14 @@ impl RecentTurns {
             turn.error_code = error_code;
         }
 
-        if turns.len() > TURNS_PER_KEY {
+        // The newest may yet be discarded.
+        if turns.len() > TURNS_PER_KEY + 1 {
             turns.pop_front();
         }
+    }
+
+    pub(super) fn discard_last(&self, key: &str) {
+        self.keys().get_mut(key).and_then(VecDeque::pop_back);
     }
 
     /// Newest first.
@@ -167,7 +172,7 @@ impl RunningTurn<'_> {
     /// Removes a turn that did not start after all, and returns its key.
     pub(super) fn discard(mut self) -> Arc<str> {
         self.has_ended = true;
-        self.turns.keys().get_mut(&self.key).and_then(VecDeque::pop_back);
+        self.turns.discard_last(&self.key);
 
         Arc::clone(&self.key)
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
+use tokio::sync::Semaphore;
 
 use super::background_turns::{MESSAGE_OPERATION, SEND_OPERATION};
 use super::backup::records::IMPORT_OPERATION;
@@ -20,7 +22,8 @@ use super::executor::{TurnExecutor, UncommittedOutcome};
 use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
 use super::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::stats::StateStats;
-use super::{queries, repair};
+use super::watch::wire::{READ_OPERATION, WAIT_OPERATION};
+use super::{queries, repair, watch};
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
@@ -50,19 +53,35 @@ pub(crate) struct StateService {
     pub(super) settings_label: Option<String>,
     /// Set before the node starts, if it consumes a stream.
     pub(super) consumer: OnceLock<Arc<PartitionTasks>>,
+    /// Limits the waits for the changes of keys that this node owns.
+    pub(super) wait_permits: Arc<Semaphore>,
+    /// The watches that HTTP clients have open at this node.
+    pub(crate) open_watches: AtomicU64,
 }
 
 impl StateService {
     pub(crate) fn stats(&self) -> StateStats {
         let older_member = self.executor.ring().and_then(|ring| ring.member_without_label(SENDS));
 
-        StateStats::collect(&self.executor.store, &self.executor.counters, older_member.as_ref())
+        let mut stats = StateStats::collect(&self.executor.store, &self.executor.counters, older_member.as_ref());
+        stats.watches = self.open_watches.load(Ordering::Relaxed);
+
+        stats
+    }
+
+    #[cfg(feature = "cli")]
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.executor.store.memory_bytes
     }
 
     /// When the outcome of the operation may be shown. `None` for at once.
     fn commit_rule_of(&self, grant: &Grant, operation: &str) -> Option<CommitRule> {
         // Nobody sees their outcomes. A consumer waits for the position that follows a message instead.
         if matches!(operation, MESSAGE_OPERATION | SEND_OPERATION) || !guard::holds(Guard::ReplyAfterCommit) {
+            return None;
+        }
+
+        if operation == READ_OPERATION && !guard::holds(Guard::WatchAfterCommit) {
             return None;
         }
 
@@ -116,6 +135,13 @@ impl Service for StateService {
         let consumer = self.consumer.get().map(Arc::as_ref);
         let is_among = |operations: &[&str]| request.form == Form::Native && operations.contains(&&*request.operation);
 
+        if is_among(&[WAIT_OPERATION]) {
+            return match watch::owner::wait(&self.executor.store, &self.wait_permits, grant, &request) {
+                Ok(changed) => (Ok(Bytes::new()), changed),
+                Err(failure) => (Err(failure), None),
+            };
+        }
+
         let executed = if is_among(&[DELIVER_OPERATION]) {
             delivery::accept(&self.executor, grant, &request).await.map(|(outcome, rule)| {
                 commit_rule = rule;
@@ -125,6 +151,8 @@ impl Service for StateService {
             backup::execute(&self.executor, grant, &request, consumer.is_some())
         } else if is_among(&queries::OPERATIONS) {
             queries::execute(&self.executor, consumer, grant, &request)
+        } else if is_among(&[READ_OPERATION]) {
+            Box::pin(watch::owner::read(&self.executor, grant, request)).await
         } else if is_among(&repair::OPERATIONS) {
             self.executor.repair(grant, &request).await
         } else {
@@ -158,6 +186,7 @@ impl Service for StateService {
 
         EXPORT_OPERATIONS.contains(&operation)
             || queries::OPERATIONS.contains(&operation)
+            || matches!(operation, READ_OPERATION | WAIT_OPERATION)
             || self.executor.handler.is_read(operation)
     }
 
@@ -232,9 +261,13 @@ impl Service for StateService {
 }
 
 impl KeyQueueHooks for StateService {
-    /// An operator must be able to inspect a key whose handler hangs. A delivery uses its key only as an address.
+    /// An operator must be able to inspect a key whose handler hangs. Deliveries and waits run no turn.
     fn skips_queue(&self, operation: &str) -> bool {
-        queries::OPERATIONS.contains(&operation) || operation == DELIVER_OPERATION
+        queries::OPERATIONS.contains(&operation) || matches!(operation, DELIVER_OPERATION | WAIT_OPERATION)
+    }
+
+    fn is_long_poll(&self, operation: &str) -> bool {
+        operation == WAIT_OPERATION
     }
 
     fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool {

@@ -38,6 +38,8 @@ pub(crate) struct StateStats {
     pub(crate) pending_messages: u64,
     /// Outgoing and received.
     pub(crate) pending_sends: u64,
+    /// Open at this node, wherever their keys are.
+    pub(crate) watches: u64,
     /// Recorded replies to request IDs of either kind.
     pub(crate) replies: u64,
     /// Including replicas.

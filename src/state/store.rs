@@ -324,6 +324,9 @@ impl StateStore {
             match row {
                 Row::Message { message: Some(_), .. } => has_messages = true,
                 Row::Send(SendRow::Outgoing { target, .. }) => has_sends |= held.new_targets.insert(*target),
+                Row::State { key, .. } | Row::Timer { key, .. } | Row::NamedTimer { key, .. } => {
+                    held.wake_watchers_of(key)
+                }
                 _ => {}
             }
         }

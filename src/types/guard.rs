@@ -423,6 +423,18 @@ guards! {
     ///
     /// Without it: a repeated import repeats the sends.
     ImportOnce = "import-once",
+    /// The reply of a watched read waits until the state that it has seen is committed (`state::service`).
+    ///
+    /// Without it: a watcher sees a change that is lost with its owner.
+    WatchAfterCommit = "watch-after-commit",
+    /// A watcher gets only the replies of reads that began after it joined (`state::watch::watchers`).
+    ///
+    /// Without it: a client that reconnects sees an older reply than before.
+    WatchStartsFresh = "watch-starts-fresh",
+    /// A new owner or connection ends the wait for a change (`state::watch::routes`).
+    ///
+    /// Without it: a watcher waits for a node that has crashed.
+    WatchFollowsOwner = "watch-follows-owner",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -5,6 +5,7 @@ pub mod bulk;
 pub mod cli;
 pub mod cluster;
 pub mod documents;
+pub mod event_stream;
 pub mod eventually;
 pub mod http;
 pub mod identity;

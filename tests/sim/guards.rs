@@ -37,6 +37,8 @@ enum Shown {
     ByState,
     /// A seed of the simulation of sends: see its `CAUGHT`.
     BySends,
+    /// A seed of the simulation of watches.
+    ByWatches,
     /// A seed of the stream consumers' simulation: see its `CAUGHT`.
     ByStreams,
     /// A server unit test, which explains why a whole ring never reaches the case.
@@ -45,7 +47,7 @@ enum Shown {
     ByTest,
 }
 
-use Shown::{By, ByCopies, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, With};
+use Shown::{By, ByCopies, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, ByWatches, With};
 
 /// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
@@ -55,6 +57,7 @@ const COPIES: &str = include_str!("../../src/replica/tests/guards.rs");
 const STATE: &str = concat!(include_str!("state/mod.rs"), include_str!("state/restore.rs"));
 /// Source of the guard tests of sends.
 const SENDS: &str = include_str!("sends/mod.rs");
+const WATCHES: &str = include_str!("watches.rs");
 /// Source of the stream consumers' guard tests.
 const STREAMS: &str = include_str!("streams/mod.rs");
 /// Source of the server's unit tests.
@@ -157,6 +160,9 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::ExportConfirms, BySends),
     (Guard::ImportPauses, BySends),
     (Guard::ImportOnce, BySends),
+    (Guard::WatchAfterCommit, ByWatches),
+    (Guard::WatchStartsFresh, ByWatches),
+    (Guard::WatchFollowsOwner, ByWatches),
 ];
 
 /// A seed that fails without the guards and passes with them.
@@ -244,7 +250,7 @@ fn without_any_one_guard_a_seed_breaks() {
             let (others, seed): (&[Guard], u64) = match *shown {
                 By(seed) => (&[], seed),
                 With(others, seed) => (others, seed),
-                ByMachine | ByCopies | ByServer | ByState | BySends | ByStreams | ByTest => continue,
+                ByMachine | ByCopies | ByServer | ByState | BySends | ByWatches | ByStreams | ByTest => continue,
             };
 
             match shows_with(*guard, others, seed) {
@@ -285,6 +291,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             ByCopies => in_world(*guard, COPIES, "replica model"),
             ByState => in_world(*guard, STATE, "stateful ring"),
             BySends => in_world(*guard, SENDS, "sends"),
+            ByWatches => in_world(*guard, WATCHES, "watches"),
             ByStreams => in_world(*guard, STREAMS, "stream consumers"),
             ByServer => {
                 assert!(SERVERS.contains(&format!("without(&[Guard::{guard:?}])")), "{}", guard.name());

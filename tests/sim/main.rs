@@ -43,6 +43,7 @@ mod service;
 mod state;
 mod streams;
 mod values;
+mod watches;
 mod ways;
 mod workers;
 mod world;

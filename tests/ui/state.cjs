@@ -3,7 +3,7 @@ const assert = require("node:assert/strict");
 const { test } = require("node:test");
 const { Site, audit, counts, eventually, freePort, shows } = require("./site.cjs");
 
-test("a stateful ring lists, shows and deletes state, and shows a failed worker", async (t) => {
+test("a stateful ring lists, follows and deletes state, and shows a failed worker", async (t) => {
   const site = await Site.start(t);
   const [workers, nodes] = [[], []];
   for (const name of ["w1", "w2"]) {
@@ -37,7 +37,17 @@ test("a stateful ring lists, shows and deletes state, and shows a failed worker"
   assert.equal(await page.textContent("#state-key"), odd);
   await audit(page, "state-entry");
 
+  const showsState = (text) => eventually(async () => assert.equal(await page.inputValue("#state-value"), text));
+  site.run("state", "delete", odd);
+  await shows(page, "#state-result", /^No state\.$/);
+  await showsState("");
+
+  site.run("state", "set", odd, "5");
+  await showsState("5");
+
   await page.click("#state-delete");
+  await nodes[1].json("/v1/call/add", { key: odd, by: 1 });
+  await showsState("6");
   assert.equal((await nodes[0].json("/v1/state?prefix=..")).keys.length, 1, "deleted without confirmation");
   await page.click("#state-confirm");
   await counts(page, "#state-list tbody tr", 120);

@@ -1,17 +1,22 @@
-//! The `state` command: lists, explains, repairs and deletes the state of stateful workers.
+//! The `state` command: lists, explains, watches, repairs and deletes the state of stateful workers.
 
 use std::io::{self, IsTerminal, Write as _};
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
+use futures::StreamExt;
 use serde_json::json;
+use serde_json::value::RawValue;
 
 use super::input::{parse_bytes, warn_if_pattern};
 use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
-use crate::cli::common::output::{CommandResult, one_line};
+use crate::cli::common::output::{CommandResult, Output, one_line};
+use crate::cli::common::signals::Signals;
 use crate::http::state_json;
-use crate::state::{EventKind, KeyReport, STATE_KIND, StateClient, TurnSummary, WaitingWork};
+use crate::state::{EventKind, KeyReport, ReplyEvent, STATE_KIND, StateClient, TurnSummary, WaitingWork};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
@@ -19,6 +24,7 @@ Examples:
   nats-ring state list --platform shop --failing
   nats-ring state get cart:7 --platform shop
   nats-ring state get cart:7 --platform shop --json | jq .timer
+  nats-ring state watch cart:7 total --platform shop
   nats-ring state set cart:7 '{\"items\":[]}' --platform shop
   nats-ring state delete cart:7 --platform shop";
 
@@ -36,6 +42,8 @@ enum StateCommand {
     List(ListArgs),
     /// Print a key's state, its last turns and the work that waits for it
     Get(GetStateArgs),
+    /// Print the reply of one of the worker's reads, and again whenever it changes
+    Watch(WatchStateArgs),
     /// Replace a key's state between two turns, and keep its timers
     Set(SetStateArgs),
     /// Delete a key's state and timers
@@ -78,6 +86,20 @@ struct GetStateArgs {
 }
 
 #[derive(Args)]
+struct WatchStateArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    /// An operation that the worker lists under "reads"
+    operation: String,
+    /// The read's body
+    #[arg(value_name = "JSON", allow_negative_numbers = true)]
+    body: Option<String>,
+    /// Stop after this many replies or rejections
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+}
+
+#[derive(Args)]
 struct SetStateArgs {
     #[command(flatten)]
     target: KeyArgs,
@@ -108,6 +130,7 @@ pub(in crate::cli) async fn run(args: StateArgs) -> CommandResult {
     match args.command {
         StateCommand::List(args) => list(args).await,
         StateCommand::Get(args) => get(args).await,
+        StateCommand::Watch(args) => watch(args).await,
         StateCommand::Set(args) => set(args).await,
         StateCommand::Delete(args) => delete(args).await,
         StateCommand::Skip(StateSkipArgs { target, all_sends: false }) => skip(target).await,
@@ -220,6 +243,62 @@ fn describe_waiting(work: &WaitingWork) -> String {
         Some(error) => format!("waiting  {event}{behind}: retry {when}; attempt {} failed: {error}", work.attempts),
         None => format!("waiting  {event}{behind}: due {when}"),
     }
+}
+
+async fn watch(WatchStateArgs { target, operation, body, count }: WatchStateArgs) -> CommandResult {
+    if let Some(Err(error)) = body.as_deref().map(serde_json::from_str::<&RawValue>) {
+        return Err(CliError::new(Code::Usage, format!("the body is not valid JSON: {error}")).into());
+    }
+
+    let state = connect(&target.client).await?;
+    let mut replies = state.watch(&target.key, &operation, body.unwrap_or_default()).await.map_err(call_failure)?;
+
+    let mut signals = Signals::listen()?;
+    let mut output = target.client.output();
+    let mut remaining = count.unwrap_or(u64::MAX);
+
+    while remaining > 0 {
+        let event = tokio::select! {
+            Some(event) = replies.next() => event,
+            _ = signals.next() => break,
+        };
+
+        print_event(&event, &mut output)?;
+
+        if !matches!(event, ReplyEvent::Failed(_)) {
+            remaining -= 1;
+        }
+    }
+
+    Ok(())
+}
+
+fn print_event(event: &ReplyEvent, output: &mut Output) -> CommandResult {
+    let (name, error) = match event {
+        ReplyEvent::Reply(reply) => return print_reply(reply, output),
+        ReplyEvent::Rejected(error) => ("rejected", error),
+        ReplyEvent::Failed(error) => ("failed", error),
+    };
+
+    if output.json {
+        return output.document(&json!({ "event": name, "error": { "code": error.code, "message": error.message } }));
+    }
+
+    let _ = writeln!(io::stderr(), "{name}: {}", one_line(&error.message));
+    Ok(())
+}
+
+fn print_reply(reply: &[u8], output: &mut Output) -> CommandResult {
+    if !output.json {
+        return output.value(&String::from_utf8_lossy(reply));
+    }
+
+    let Ok(reply) = serde_json::from_slice::<&RawValue>(reply) else {
+        return output.document(&json!({ "event": "reply", "reply_base64": BASE64.encode(reply) }));
+    };
+
+    let reply = reply.get().replace(['\r', '\n'], " ");
+    output.line(&format!(r#"{{"event":"reply","reply":{reply}}}"#))
 }
 
 async fn set(SetStateArgs { target: KeyArgs { key, client }, state }: SetStateArgs) -> CommandResult {

@@ -8,7 +8,7 @@
 //! - `read_window`: the limit on concurrent fetches of values.
 //! - `sidecar`, `stateful`: what a sidecar serves in place of the cache, without and with `--state`.
 //! - `status`: probes and introspection.
-//! - `watch`, `watch_hub`: changes to entries, as server-sent events.
+//! - `watch`, `watch_hub`: changes to entries, as server-sent events. `reply_watch` has those of a worker's read.
 //! - `openapi`, `overview_schemas`: the description of the endpoints.
 
 pub(super) mod actions;
@@ -16,6 +16,8 @@ pub(super) mod json_api;
 pub(super) mod openapi;
 mod overview_schemas;
 mod read_window;
+#[cfg(feature = "cli")]
+pub(super) mod reply_watch;
 pub(super) mod rest;
 #[cfg(feature = "cli")]
 pub(super) mod sidecar;

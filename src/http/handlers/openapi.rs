@@ -82,10 +82,22 @@ pub(in crate::http) fn stateful_document() -> Value {
     delete["responses"]["204"] = json!({ "description": "Deleted" });
 
     let mut paths = sidecar_paths(&call);
+    paths.insert("/v1/watch/{operation}".to_owned(), json!({ "get": reply_watch() }));
     paths.insert("/v1/state".to_owned(), json!({ "get": list }));
     paths.insert("/v1/state/{key}".to_owned(), json!({ "get": get, "put": set, "delete": delete }));
 
     document_with("A ring of stateful workers on NATS. Any sidecar accepts calls for any key.", paths)
+}
+
+#[cfg(feature = "cli")]
+fn reply_watch() -> Value {
+    let body = query("body", json!({ "type": "string" }));
+    let parameters = json!([required("operation", "path", "string"), required("key", "query", "string"), body]);
+
+    let mut watch = json_operation("watch", "Follow the reply of a read", parameters, &INPUT_ERRORS);
+    watch["responses"]["200"] = json!({ "description": "Server-sent events", "content": { "text/event-stream": {} } });
+
+    watch
 }
 
 #[cfg(feature = "cli")]

@@ -17,11 +17,12 @@ use super::sidecar::{CALL_PREFIX, worker_response};
 use super::status::StatusState;
 use crate::cache::check_key;
 use crate::cache::json::{BodyOptions, strip_bom};
+use crate::host::container::descriptor_limit;
 use crate::http::introspection::sidecar::{SidecarService, SidecarView};
 use crate::http::protocol::headers::reject_encoded;
 use crate::http::protocol::parameters::{self, bool_parameter, key_in_path, key_in_query, parameter, reject_unknown};
 use crate::http::protocol::rights::{Principal, TokenRole};
-use crate::http::protocol::{ApiError, BodyReader, RequestLimits, state_json};
+use crate::http::protocol::{ApiError, BodyReader, RequestLimits, WatchLimit, state_json};
 use crate::metrics::Metrics;
 use crate::node::Ring;
 use crate::rpc::Rejection;
@@ -35,8 +36,9 @@ const DEFAULT_LIST_LIMIT: usize = 100;
 
 pub(crate) struct StatefulState {
     ring: Ring,
-    service: Arc<StateService>,
-    client: StateClient,
+    pub(super) service: Arc<StateService>,
+    pub(super) client: StateClient,
+    pub(super) watch_limit: WatchLimit,
     body_reader: BodyReader,
     passthrough: Passthrough,
     /// How long a caller waits for its reply.
@@ -61,12 +63,21 @@ impl StatefulState {
             SidecarView { ring: ring.clone(), metrics, service: Some(SidecarService::Stateful(Arc::clone(&service))) };
         let status = StatusState { view: Arc::new(view), service: "state", shutdown };
         let client = StateClient::new(Arc::new(ring.clone())).with_timeout(call_timeout);
+        let watch_limit = WatchLimit::new(service.memory_bytes(), descriptor_limit());
 
-        Self { ring, service, client, body_reader, passthrough, call_timeout, status }
+        Self { ring, service, client, watch_limit, body_reader, passthrough, call_timeout, status }
+    }
+
+    /// Keeps callers from the ring's own operations. The owner checks that its worker has the operation.
+    pub(super) fn check_operation_name(&self, operation: &str) -> Result<(), ServiceError> {
+        match RingName::new(operation) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(ServiceError::unknown_operation(operation, &self.service.operations())),
+        }
     }
 
     /// The operation with the parameter that it needs. An owner of release 0.4 rejects that, and does not execute it.
-    fn routed_operation<'a>(&self, operation: &'a str, headers: &HeaderMap) -> Cow<'a, str> {
+    pub(super) fn routed_operation<'a>(&self, operation: &'a str, headers: &HeaderMap) -> Cow<'a, str> {
         let headers = self.passthrough.select_caller_headers(headers);
         let takes_full_reply = self.passthrough.has_response_head() && !self.ring.any_member_lacks(FULL_REPLIES);
 
@@ -90,11 +101,7 @@ pub(in crate::http) async fn call(
     let operation = uri.path().trim_start_matches(CALL_PREFIX);
     let query = uri.query().unwrap_or_default();
 
-    // The owner checks that its worker has the operation. This keeps callers from the internal ones.
-    if RingName::new(operation).is_err() {
-        return Err(ServiceError::unknown_operation(operation, &state.service.operations()).into());
-    }
-
+    state.check_operation_name(operation)?;
     reject_unknown(query, &["key", "request_id"])?;
     reject_encoded(&headers)?;
 
@@ -132,7 +139,12 @@ fn reject_malformed_json(headers: &HeaderMap, body: &[u8]) -> Result<(), ApiErro
     let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
 
-    if body.is_empty() || !media_type.eq_ignore_ascii_case("application/json") {
+    if media_type.eq_ignore_ascii_case("application/json") { check_json(body) } else { Ok(()) }
+}
+
+/// An empty body stands for null.
+pub(super) fn check_json(body: &[u8]) -> Result<(), ApiError> {
+    if body.is_empty() {
         return Ok(());
     }
 

@@ -89,6 +89,7 @@ fn state_metrics(stats: &StateStats) -> Vec<SampledMetric> {
         gauge("state_timers", "Timers in owned partitions", stats.timers),
         gauge("state_pending_messages", "Committed messages that are not published yet", stats.pending_messages),
         gauge("state_pending_sends", "Sends that wait at their sender or their target", stats.pending_sends),
+        gauge("state_watches", "Watches that HTTP clients have open at this node", stats.watches),
         gauge("state_replies", "Replies that are recorded for retries", stats.replies),
         gauge("state_bytes", "Memory used by state in bytes, including replicas", stats.held_bytes),
         gauge("state_quota_bytes", "The quota of each partition in bytes", stats.quota_bytes),

@@ -11,6 +11,8 @@ pub(super) mod headers;
 mod invalidation_body;
 mod limits;
 pub(super) mod parameters;
+#[cfg(feature = "cli")]
+pub(super) mod reply_events;
 pub(super) mod response;
 pub(super) mod rights;
 #[cfg(feature = "cli")]
@@ -21,4 +23,9 @@ pub use error::ApiError;
 pub(super) use header_kinds::HeaderKinds;
 pub(super) use invalidation_body::reject_filter_in_body;
 pub use limits::RequestLimits;
-pub(super) use limits::{ACTIVE_CONNECTION_BYTES, UNCOUNTED_BYTES};
+#[cfg(feature = "cli")]
+pub(super) use limits::WatchLimit;
+pub(super) use limits::{ACTIVE_CONNECTION_BYTES, CountedByHandler, UNCOUNTED_BYTES};
+
+/// Followed by the name of a stateful worker's read.
+pub(super) const WATCH_PREFIX: &str = "/v1/watch/";

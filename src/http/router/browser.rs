@@ -13,7 +13,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 
 use crate::http::handlers::rest::KEYS_PREFIX;
-use crate::http::protocol::{ApiError, HeaderKinds};
+use crate::http::protocol::{ApiError, HeaderKinds, WATCH_PREFIX};
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const ANY: &str = "*";
@@ -189,7 +189,10 @@ impl BrowserPolicy {
         // The routes may be nested under any prefix.
         let path = request.uri().path();
         let is_for_entry = path.contains(KEYS_PREFIX) || path.ends_with("/get");
+
+        // A watch calls the worker.
         !matches!(*request.method(), Method::GET | Method::HEAD)
+            || path.starts_with(WATCH_PREFIX)
             || (is_for_entry && self.reads_change_state.as_ref().is_some_and(|condition| condition()))
     }
 

@@ -45,7 +45,7 @@ impl RouteRights {
             ("DELETE", "/delete") => (Write, InQuery),
             ("GET", "/v1/keys" | "/v1/count" | "/v1/watch" | "/hot" | "/v1/overview") => (Read, CheckedByHandler),
             ("DELETE", "/v1/keys") => (Write, CheckedByHandler),
-            ("POST", "/v1/call/{operation}") => (Read, CheckedByHandler),
+            ("POST", "/v1/call/{operation}") | ("GET", "/v1/watch/{operation}") => (Read, CheckedByHandler),
             ("GET", "/v1/state" | "/v1/state/" | "/v1/state/{*key}") => (Read, CheckedByHandler),
             ("PUT" | "DELETE", "/v1/state/" | "/v1/state/{*key}") => (Admin, CheckedByHandler),
             ("GET", "/stats" | "/alerts" | "/journal") => (Read, All),

@@ -15,11 +15,11 @@ use super::browser::reject_forged_post;
 use super::guard::GuardedRoute;
 use crate::http::handlers::actions::actions;
 use crate::http::handlers::{AppState, json_api, openapi, rest, status, watch};
-use crate::http::protocol::ApiError;
+use crate::http::protocol::{ApiError, WATCH_PREFIX};
 use crate::types::{ErrorCode, nearest_name};
 #[cfg(feature = "cli")]
 use crate::{
-    http::handlers::{sidecar, stateful},
+    http::handlers::{reply_watch, sidecar, stateful},
     http::protocol::RequestLimits,
     types::AdmissionBudget,
 };
@@ -44,8 +44,9 @@ const ENDPOINTS: [&str; 14] = [
 #[cfg(feature = "cli")]
 const SIDECAR_ENDPOINTS: [&str; 2] = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
 #[cfg(feature = "cli")]
-const STATEFUL_ENDPOINTS: [&str; 5] = [
+const STATEFUL_ENDPOINTS: [&str; 6] = [
     "POST /v1/call/{operation}?key=&request_id=",
+    "GET /v1/watch/{operation}?key=&body=",
     "GET /v1/state?prefix=&limit=&cursor=&failing=",
     "GET /v1/state/{key}",
     "PUT /v1/state/{key}",
@@ -139,6 +140,7 @@ pub(super) fn stateful_routes(state: stateful::StatefulState) -> Router {
     let key_methods = || get(stateful::get).put(stateful::set).delete(stateful::delete);
     let routes = Router::new()
         .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(stateful::call))
+        .route(&format!("{WATCH_PREFIX}{{operation}}"), get(reply_watch::watch))
         .route("/v1/state", get(stateful::list))
         .route(stateful::STATE_PREFIX, key_methods())
         .route(&format!("{}{{*key}}", stateful::STATE_PREFIX), key_methods())
@@ -190,6 +192,7 @@ fn wrong_method(endpoints: &[String], method: &Method, uri: &Uri) -> ApiError {
         path if path.starts_with(rest::KEYS_PREFIX) => "/v1/keys/{key}",
         path if path.starts_with("/v1/call/") => "/v1/call/{operation}",
         path if path.starts_with("/v1/state/") => "/v1/state/{key}",
+        path if path.starts_with(WATCH_PREFIX) => "/v1/watch/{operation}",
         path => path,
     };
 

@@ -31,7 +31,7 @@ use super::arrival::{ArrivalTime, DatedStream, NoReadAhead};
 use super::error_body_stream::ErrorBodyStream;
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::tls::TlsFiles;
-use crate::http::protocol::ACTIVE_CONNECTION_BYTES;
+use crate::http::protocol::{ACTIVE_CONNECTION_BYTES, CountedByHandler};
 use crate::http::router::{AppSlot, PROBE_PATHS};
 use crate::metrics::traffic::{self, CloseReason};
 use crate::rpc::server::error_body;
@@ -148,12 +148,14 @@ impl HttpConnections {
                 return;
             }
 
-            let Some((_buffers, keep_alive)) = Box::pin(self.admit(slot, &idle.unread)).await else {
+            let Some((buffers, keep_alive)) = Box::pin(self.admit(slot, &idle.unread)).await else {
                 return Box::pin(reject(idle.stream)).await;
             };
 
             drop(partial_head);
-            let Some(next) = Box::pin(self.serve_active(idle, keep_alive, arrival)).await else { return };
+            let Some(next) = Box::pin(self.serve_active(idle, keep_alive, arrival, slot, buffers)).await else {
+                return;
+            };
             // A spare slot must be free again soon.
             if slot.is_spare {
                 return;
@@ -240,11 +242,14 @@ impl HttpConnections {
         idle: IdleStream<S>,
         keep_alive: bool,
         arrival: &ArrivalTime,
+        slot: &mut ConnectionSlot,
+        buffers: BudgetPermit,
     ) -> Option<IdleStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let _active = traffic::ACTIVE_CONNECTIONS.count();
+        let mut buffers = Some(buffers);
 
         // Checking a token takes its lock, so each connection gets child tokens to avoid contention.
         let closing = self.closing.child_token();
@@ -267,12 +272,12 @@ impl HttpConnections {
                     None => handler.await,
                 };
 
-                if closing.is_cancelled() {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                if is_event_stream(&response) {
+                    observed.record_event_stream(response.extensions().get::<CountedByHandler>().is_some());
                 }
 
-                if is_event_stream(&response) {
-                    observed.record_event_stream();
+                if closing.is_cancelled() || observed.is_counted_by_handler() {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
 
                 traffic::record_response(response.status().as_u16());
@@ -299,6 +304,11 @@ impl HttpConnections {
             if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
                 _ = result.inspect_err(|error| tracing::debug!(%error, "HTTP connection closed with an error"));
                 return Poll::Ready(ActiveEnd::Closed);
+            }
+
+            if observed.is_counted_by_handler() {
+                slot.release();
+                drop(buffers.take());
             }
 
             // A task keeps its waker, so registering it once is enough.

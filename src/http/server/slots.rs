@@ -36,9 +36,15 @@ pub(super) fn slot_count(connections_max: usize, descriptors: Option<u64>, budge
 
 /// The right to keep one connection open.
 pub(super) struct ConnectionSlot {
-    /// `None` only if the semaphore is closed, which never happens.
-    _permit: Option<OwnedSemaphorePermit>,
+    /// `None` once it is released.
+    permit: Option<OwnedSemaphorePermit>,
     pub(super) is_spare: bool,
+}
+
+impl ConnectionSlot {
+    pub(super) fn release(&mut self) {
+        self.permit = None;
+    }
 }
 
 #[derive(Default)]
@@ -68,7 +74,7 @@ impl ConnectionSlots {
 
     /// Waits for a spare slot. Every connection starts with one, and gives it up within seconds.
     pub(super) async fn spare(&self) -> ConnectionSlot {
-        ConnectionSlot { _permit: Arc::clone(&self.spare).acquire_owned().await.ok(), is_spare: true }
+        ConnectionSlot { permit: Arc::clone(&self.spare).acquire_owned().await.ok(), is_spare: true }
     }
 
     /// Exchanges a spare slot for a regular one, if one is free or an idle connection can be closed.
@@ -88,7 +94,7 @@ impl ConnectionSlots {
         }
 
         if permit.is_some() {
-            *slot = ConnectionSlot { _permit: permit, is_spare: false };
+            *slot = ConnectionSlot { permit, is_spare: false };
         }
     }
 

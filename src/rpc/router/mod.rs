@@ -56,6 +56,7 @@ pub(crate) use queued::{QueuedCall, RouterRef};
 use remote::RemoteCaller;
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
+pub(crate) use retry::AttemptPath;
 use retry::RetryState;
 pub use routed_call::RoutedCall;
 pub(crate) use write_limit::WriteLimit;
@@ -181,7 +182,14 @@ impl Router {
         self.server.local().read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn now(&self) -> Time {
+    /// `None` while the partition has no owner.
+    pub(crate) fn owner_path(&self, partition: PartitionId) -> Option<AttemptPath> {
+        let route = self.parts.table.prepared_route(partition)?;
+
+        Some(AttemptPath { epoch: route.route.epoch, connects: self.parts.bus.connects() })
+    }
+
+    pub(crate) fn now(&self) -> Time {
         self.parts.clock.now()
     }
 

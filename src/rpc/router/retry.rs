@@ -17,7 +17,7 @@ const REPLICA_WAIT: Duration = Duration::from_secs(2);
 
 /// The owner epoch and connection that an attempt uses. A change of either resets the attempt count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct AttemptPath {
+pub(crate) struct AttemptPath {
     pub(super) epoch: Epoch,
     /// The bus's connect count.
     pub(super) connects: u64,

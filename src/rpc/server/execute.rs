@@ -476,12 +476,17 @@ impl Server {
         let to_refusal =
             |error| Refusal::Service(retryable_if_offered(&*self.parts.service, &self.parts.table, &operation, error));
 
+        let mut is_long_poll = false;
+
         // Without a dependency, the request counts as running until its response is sent.
         let result = match outcome {
             Err(rejection) => Err(rejection),
             Ok((result, None)) => result.map_err(to_refusal),
             Ok((result, Some(dependency))) => {
                 drop(execution);
+
+                let hooks = self.parts.service.builtin_hooks().key_queue;
+                is_long_poll = hooks.is_some_and(|hooks| hooks.is_long_poll(&operation));
 
                 let remaining = deadline.since(self.parts.clock.now());
                 Box::pin(respond_after(dependency, result.map_err(to_refusal), remaining)).await
@@ -492,7 +497,7 @@ impl Server {
         if let Err(rejection) = &result {
             self.observe_error(&target, &operation, partition, rejection, elapsed);
             span.record_error(rejection.code());
-        } else {
+        } else if !is_long_poll {
             self.parts.observer.answered(&operation, "ok", elapsed);
         }
 

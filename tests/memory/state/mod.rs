@@ -10,3 +10,4 @@ mod request_ids;
 mod sends;
 mod timers;
 mod turns;
+mod watches;

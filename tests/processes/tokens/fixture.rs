@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::Uri;
-use http_body_util::{BodyExt, Full};
+use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response};
 use hyper_util::client::legacy::Client;
@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::common::cli::PROGRAM;
+use crate::common::event_stream::EventStream;
 use crate::common::eventually::eventually;
 use crate::common::http::{Answer, Http};
 use crate::common::nats_server::NatsServer;
@@ -118,33 +119,12 @@ impl Site {
         timeout(LIMIT, response).await.unwrap().unwrap()
     }
 
-    pub async fn watch(&self, name: &str, query: &str) -> Watch {
+    pub async fn watch(&self, name: &str, query: &str) -> EventStream {
         let response = self.open(name, &format!("GET /v1/watch?{query}"), "").await;
-        let mut watch = Watch { body: response.into_body(), text: String::new() };
+        let mut watch = EventStream::new(response);
 
         assert!(watch.receives("watching").await, "{}", watch.text);
         watch
-    }
-}
-
-pub struct Watch {
-    body: Incoming,
-    pub text: String,
-}
-
-impl Watch {
-    /// Reads until `text` has arrived. Returns false if the stream ends before.
-    pub async fn receives(&mut self, text: &str) -> bool {
-        let read = async {
-            while !self.text.contains(text) {
-                let Some(frame) = self.body.frame().await else { return false };
-                self.text += &String::from_utf8_lossy(frame.unwrap().data_ref().unwrap());
-            }
-
-            true
-        };
-
-        timeout(LIMIT, read).await.expect("the watch neither ended nor delivered the event")
     }
 }
 

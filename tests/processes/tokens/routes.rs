@@ -85,6 +85,7 @@ fn cases_of(endpoint: &str) -> Vec<Case> {
             with("tag=t", "read", All),
             case(route, "read", All),
         ],
+        "GET /v1/watch/{operation}" => vec![case("GET /v1/watch/peek?key=KEY", "read", Named)],
         "GET /v1/state" => vec![with("prefix=KEY", "read", Named), case(route, "read", All)],
         "POST /v1/call/{operation}" => vec![
             case("POST /v1/call/add?key=KEY", "write", Named),

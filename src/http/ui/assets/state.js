@@ -6,6 +6,7 @@ import { NONE, bytes, counted, duration, latency, number, visibleKey } from "./f
 
 const PAGE_KEYS = 100;
 const LISTED_KEYS_MAX = 5000;
+const REFRESH_MS = 1000;
 
 /** @typedef {{key: string, state_bytes: number, timer: number | null}} Summary */
 /** @typedef {{kind: string, name: string | null, peer?: string | null, sequence: number | null}} Cause */
@@ -16,7 +17,7 @@ const LISTED_KEYS_MAX = 5000;
 /** @type {Listing | undefined} */
 let listing;
 /** The key in the dialog. A new object for each opening, so that a late response to an earlier one is ignored. */
-let shown = { key: "" };
+let shown = { key: "", status: "" };
 
 /** In the query, because a browser would resolve a key such as `..` in a path. @param {string} key @returns {string} */
 const pathOf = (key) => `v1/state/?${new URLSearchParams({ key })}`;
@@ -68,25 +69,61 @@ async function loadPage(current) {
   if (failure) render("state-status", failure);
 }
 
-/** @param {string} key @returns {Promise<void>} */
+/**
+ * Shows the key until the dialog closes. It polls, because failed turns and retries change the report without changing
+ * the key, and a worker need not have a read to watch.
+ * @param {string} key @returns {Promise<void>}
+ */
 async function openState(key) {
-  const opening = { key };
+  const opening = { key, status: "" };
   shown = opening;
 
   render("state-key", visibleKey(key));
-  render("state-facts");
-  renderActivity([], []);
-  render("state-result", "Loading…");
-  field("state-value").value = "";
-  byId("state-delete").hidden = byId("state-confirm").hidden = true;
+  renderNoState();
+  renderStatus("Loading…");
   if (!dialog("state-entry").open) dialog("state-entry").showModal();
 
-  try {
-    const text = new TextDecoder().decode((await request(pathOf(key))).body);
-    if (opening === shown) renderState(text);
-  } catch (error) {
-    if (opening === shown) render("state-result", hasCode(error, "not_found") ? "No state." : errorText(error));
+  while (opening === shown && dialog("state-entry").open) {
+    if (!document.hidden) await refreshShown();
+    await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
   }
+}
+
+/** @returns {Promise<void>} */
+async function refreshShown() {
+  const refreshing = shown;
+
+  try {
+    const text = new TextDecoder().decode((await request(pathOf(refreshing.key))).body);
+    if (refreshing !== shown) return;
+
+    renderState(text);
+    renderStatus("");
+  } catch (error) {
+    if (refreshing !== shown) return;
+    if (!hasCode(error, "not_found")) return renderStatus(errorText(error));
+
+    renderNoState();
+    renderStatus("No state.");
+  }
+}
+
+/** The same status leaves the steps of a deletion alone. @param {string | Element} status @returns {void} */
+function renderStatus(status) {
+  const text = typeof status === "string" ? status : String(status.textContent);
+  if (text === shown.status) return;
+
+  shown.status = text;
+  render("state-result", status);
+  byId("state-delete").hidden = text !== "";
+  byId("state-confirm").hidden = true;
+}
+
+/** @returns {void} */
+function renderNoState() {
+  render("state-facts");
+  renderActivity([], []);
+  field("state-value").value = "";
 }
 
 /** @param {Cause} cause @returns {string} */
@@ -135,8 +172,6 @@ function renderState(text) {
 
   // The state is the last field. It is cut from the text, because parsing would round large numbers.
   field("state-value").value = text.replace(/^.*?,"pending_messages":\d+,"state":(.*)\}$/s, "$1");
-  render("state-result");
-  byId("state-delete").hidden = false;
 }
 
 /** @returns {Promise<void>} */
@@ -149,7 +184,10 @@ async function deleteShown() {
     await request(pathOf(deleting.key), { method: "DELETE" });
   } catch (error) {
     if (!hasCode(error, "not_found")) {
-      if (deleting === shown) render("state-result", errorText(error));
+      if (deleting !== shown) return;
+
+      render("state-result", errorText(error));
+      byId("state-delete").hidden = false;
       return;
     }
   }
@@ -172,7 +210,6 @@ export function setUpState() {
   onClick("data-state-key", openState);
 
   byId("more-state").addEventListener("click", () => listing && loadPage(listing));
-  byId("state-reload").addEventListener("click", () => openState(shown.key));
   byId("state-confirm").addEventListener("click", deleteShown);
   byId("state-delete").addEventListener("click", () => {
     byId("state-delete").hidden = true;

@@ -1,0 +1,112 @@
+//! The owner's side of a watch.
+
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead};
+use crate::service::{Grant, Preparation, Request, ServiceError};
+use crate::state::data::partition::KeyEntry;
+use crate::state::executor::{Call, TurnExecutor, UncommittedOutcome, is_rejection};
+use crate::state::full_reply::CallerDetails;
+use crate::state::handler::RawHandler;
+use crate::state::inspection;
+use crate::state::store::StateStore;
+use crate::state::validation::parse_key;
+use crate::types::{AdmissionBudget, ErrorCode};
+
+/// Four times what a wait counts against the admission budget, which leaves most of that to calls.
+const BUDGET_BYTES_PER_WAIT: usize = 8 * 1024;
+
+/// One for each wait that this node accepts.
+pub(in crate::state) fn wait_permits() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(AdmissionBudget::process().limit_bytes() / BUDGET_BYTES_PER_WAIT))
+}
+
+/// Runs a watched read as a turn. The outcome is like that of any read: it must wait for its commit.
+pub(in crate::state) async fn read(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    request: Request,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let key = parse_key(&request.key)?;
+    let WatchedRead { operation, body } = inspection::decode(&request.payload)?;
+
+    let mut request = Request { operation, payload: body, ..request };
+    let caller = CallerDetails::take_from(&mut request)?;
+    check_is_read(&*executor.handler, &request.operation)?;
+    executor.store.owned(grant)?.check_takes_calls()?;
+
+    let (entry, _) = executor.current_entry(grant, &key)?;
+    let call = Call { key: Arc::clone(&key), request, caller };
+    let UncommittedOutcome { outcome, version } = executor.read(grant, call).await?;
+
+    if outcome.as_ref().is_err_and(|error| !is_rejection(error)) {
+        return Ok(UncommittedOutcome { outcome, version });
+    }
+
+    // These reads would soon displace the turns that an operator looks for.
+    executor.recent_turns.discard_last(&key);
+
+    let outcome = inspection::encode(&WatchedOutcome { digest: digest_of(&entry), outcome });
+    Ok(UncommittedOutcome { outcome, version })
+}
+
+fn check_is_read(handler: &dyn RawHandler, operation: &str) -> Result<(), ServiceError> {
+    if handler.is_read(operation) {
+        return Ok(());
+    }
+
+    let mut reads = handler.operations();
+    reads.retain(|name| handler.is_read(name));
+
+    let listed = if reads.is_empty() { "none".to_owned() } else { reads.join(", ") };
+    Err(ServiceError::bad_request(format!(
+        "cannot watch '{operation:.64}': only an operation under \"reads\" can be watched; the worker lists {listed}"
+    )))
+}
+
+/// The wait until the key may differ from the request's digest, or `None` if it does. It holds neither the key nor its
+/// partition, and ends with this node's ownership.
+pub(in crate::state) fn wait(
+    store: &StateStore,
+    permits: &Arc<Semaphore>,
+    grant: &Grant,
+    request: &Request,
+) -> Result<Option<Preparation>, ServiceError> {
+    let key = parse_key(&request.key)?;
+    let seen: KeyDigest = inspection::decode(&request.payload)?;
+
+    let mut held = store.owned(grant)?;
+    if digest_of(&held.data.entry(&key)) != seen {
+        return Ok(None);
+    }
+
+    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+        let message = "not executed: this node owns too many watched keys, so some are polled; raise its --memory";
+        return Err(ServiceError::new(ErrorCode::Overloaded, message));
+    };
+
+    let changed = held.next_change_of(key, store.clock.now() + WAIT_TIME);
+
+    Ok(Some(Box::pin(async move {
+        let _ = tokio::time::timeout(WAIT_TIME, changed.cancelled()).await;
+        drop(permit);
+
+        Ok(())
+    })))
+}
+
+fn digest_of(entry: &KeyEntry) -> KeyDigest {
+    let mut hasher = Xxh3Default::new();
+    entry.state.hash(&mut hasher);
+
+    for timer in entry.timers.all() {
+        timer.name.hash(&mut hasher);
+        timer.due_at.as_nanos().hash(&mut hasher);
+    }
+
+    KeyDigest(hasher.finish())
+}

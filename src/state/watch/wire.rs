@@ -1,0 +1,34 @@
+//! The requests of a watching process to a key's owner, in postcard.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::service::ServiceError;
+
+/// Takes a `WatchedRead`, and returns a `WatchedOutcome`.
+pub(in crate::state) const READ_OPERATION: &str = "$read";
+/// Takes a `KeyDigest`. Returns nothing, once the key may have another digest, or after `WAIT_TIME`.
+pub(in crate::state) const WAIT_OPERATION: &str = "$wait";
+/// A read is repeated at least this often, because new code or the time can change its reply too.
+pub(super) const WAIT_TIME: Duration = Duration::from_secs(30);
+
+/// A hash of a key's state and timers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeyDigest(pub(super) u64);
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct WatchedRead {
+    /// With its parameter for the caller's headers, if it has any.
+    pub(super) operation: String,
+    pub(super) body: Bytes,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct WatchedOutcome {
+    /// Of the data that the handler saw. A digest from any other moment would hide a change that is later undone.
+    pub(super) digest: KeyDigest,
+    /// A reply, which may be a full one, or the handler's rejection.
+    pub(super) outcome: Result<Bytes, ServiceError>,
+}

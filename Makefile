@@ -27,7 +27,7 @@ BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-streams sim-memory sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-watches sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-upgrades previous-all
 .PHONY: build-program server-beside install-beside
@@ -156,7 +156,7 @@ bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='thr
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
-bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends memory release' ROUNDS=5 BASELINE=<another target/release>
+bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends watches memory release' ROUNDS=5 BASELINE=<another target/release>
 	$(BUILD_BASELINES)
 	python3 -B benches/table/state_rates.py $(ONLY)
 
@@ -196,10 +196,14 @@ sim-state: ### simulate stateful rings; SEEDS=0..1000
 	SIM_STATE_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 
 # A node that is killed within a process leaves its files open, so each process runs only 50 seeds.
+SEED_GROUPS = echo '$(or $(SEEDS),0..1000)' | \
+	awk -F '[.][.]' '{ while ($$1 + 50 < $$2) { print $$1 ".." ($$1 + 50); $$1 += 50 } print $$1 ".." $$2 }'
+
 sim-sends: ### simulate sends between keys, with exports and imports; SEEDS=0..1000
-	echo '$(or $(SEEDS),0..1000)' | \
-		awk -F '[.][.]' '{ while ($$1 + 50 < $$2) { print $$1 ".." ($$1 + 50); $$1 += 50 } print $$1 ".." $$2 }' | \
-		xargs -I {} env SIM_SEND_SEEDS={} $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
+	$(SEED_GROUPS) | xargs -I {} env SIM_SEND_SEEDS={} $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
+
+sim-watches: ### simulate watched reads; SEEDS=0..1000
+	$(SEED_GROUPS) | xargs -I {} env SIM_WATCH_SEEDS={} $(TEST_CARGO) test --locked --test sim watchers_see -- --nocapture
 
 sim-streams: ### simulate stream consumers; SEEDS=0..1000
 	SIM_STREAM_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
@@ -247,7 +251,7 @@ format-check:
 clippy:
 	$(CARGO) clippy --locked $(ALL_TARGETS) -- -D warnings
 
-lint: ### lint and type-check the Python, JavaScript and Go code
+lint: ### lint and type-check the Python, JavaScript, TypeScript and Go code
 	@scripts/lint/run.sh
 
 docs:
@@ -283,7 +287,7 @@ build-checks:
 
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
 # 120 that vary how a command reaches its owner, 40 with unequal memory and 60 with bursts. Then 60 stateful rings,
-# 120 with sends, 140 stream consumers and 120 full caches. Seeds below 501 never read from replicas.
+# 120 with sends, 40 with watches, 140 stream consumers and 120 full caches. Seeds below 501 never read from replicas.
 sim-short: ### run the simulation's seeds of `make checks`
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
@@ -294,6 +298,7 @@ sim-short: ### run the simulation's seeds of `make checks`
 	SIM_SEEDS=8000000000..8000000060 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 	$(MAKE) --no-print-directory sim-sends SEEDS=6..126
+	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
 	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	SIM_MEMORY_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 

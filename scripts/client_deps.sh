@@ -11,6 +11,8 @@ GO_CLIENT="github.com/nats-io/nats.go@v1.55.0 github.com/zeebo/xxh3@v1.1.0"
 JAVASCRIPT_CLIENT="@nats-io/transport-node@3.4.0 @node-rs/xxhash@1.7.8"
 PYTHON_FRAMEWORKS="flask==3.1.3 gunicorn==27.0.1 fastapi==0.168.5 uvicorn==0.58.0"
 EXPRESS="express@5.3.0 @types/express@5.0.6"
+# The generator and the linter need an older compiler than `make lint` runs.
+TYPESCRIPT="tsx@4.23.18 openapi-typescript@7.13.0 typescript@5.9.3 typescript-eslint@8.79.0"
 STEP_LIMIT_SECONDS=600 # no download may take longer
 
 into=$PWD/${CARGO_TARGET_DIR:-target}/clients
@@ -87,6 +89,7 @@ install go "$GO_CLIENT" go_module go
 install javascript "$JAVASCRIPT_CLIENT" javascript node npm
 install frameworks "$PYTHON_FRAMEWORKS" python python3
 install express "$EXPRESS" javascript node npm
+install typescript "$TYPESCRIPT" javascript node npm
 
 if [ ${#missing[@]} -gt 0 ] && [ "${NATS_RING_REQUIRE_CLIENTS:-0}" = 1 ]; then
     say "missing: ${missing[*]}; NATS_RING_REQUIRE_CLIENTS=1 asks for all" >&2

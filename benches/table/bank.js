@@ -5,6 +5,7 @@ const { createServer } = require("node:http");
 const { text } = require("node:stream/consumers");
 
 const KEYS = 1000;
+const HEALTH = { operations: ["add", "send", "publish"], reads: ["balance"], internal: ["credit"], nulls: "ignore" };
 const totals = { debits: 0, credits: 0 };
 /** @type {number[]} */
 const delays = [];
@@ -14,7 +15,8 @@ const microseconds = () => Number(process.hrtime.bigint() / 1000n);
 
 /** @type {(path: string, turn: {state: number | null, body: {timed?: boolean, at?: number}}) => unknown} */
 function handle(path, { state, body }) {
-  if (path === "/health") return { operations: ["add", "send", "publish"], internal: ["credit"], nulls: "ignore" };
+  if (path === "/health") return HEALTH;
+  if (path === "/call/balance") return { reply: state };
   if (path === "/totals") return { ...totals, delays: delays.splice(0) };
   if (path === "/call/add") return { state: (state ?? 0) + 1 };
 

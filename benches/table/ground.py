@@ -80,6 +80,7 @@ class Ground(contextlib.ExitStack):
     def __enter__(self) -> "Ground":
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.monitor_ports: list[int] = []
+        self.started_pids: list[int] = []
         self.nats = ",".join(f"nats://127.0.0.1:{port}" for port in self.start_nats())
         return self
 
@@ -101,6 +102,7 @@ class Ground(contextlib.ExitStack):
         quiet = subprocess.DEVNULL
         process = self.enter_context(subprocess.Popen(list(map(str, command)), stdout=quiet, stderr=quiet))
         self.callback(process.kill)
+        self.started_pids.append(process.pid)
         return process.pid
 
     def listening(self, *command: object) -> tuple[int, int]:

@@ -2,18 +2,21 @@
 
 import json
 import os
-import socket
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from statistics import median
 from typing import Any
 from urllib.request import urlopen
 
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
+from watchers import connect, encode_call, open_watch, read_event, read_reply, watching
 from workers import ROUNDS, create_stream, spread, wait_for_ring
 
 SECONDS = 2
+# Each key is read three times.
+IDLE_SECONDS = 90
 BASELINE = os.environ.get("BASELINE")
 CALL = '{"key":"key-%d","by":1}'
 TURN = '{"key":"key-%d","id":"0123456789abcdef0123456789abcdef","timer":null,"body":{"key":"key-1","by":1},"state":7}'
@@ -150,7 +153,9 @@ class Bank:
 
     def __init__(self, ground: Ground, ring: str, *flags: str, program: str = PROGRAM) -> None:
         ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program)
-        self.port = ports["w0"][0]
+        self.ports = {name: port for name, (port, _) in ports.items()}
+        self.port = self.ports["w0"]
+        self.pid = ground.started_pids[-len(ports)]
         self.worker_ports = [worker_port for _, worker_port in ports.values()]
 
     def reports(self) -> list[Any]:
@@ -172,20 +177,18 @@ class Bank:
         return (credits - credits_before) / (time.monotonic() - started_at)
 
     def call_micros(self, operation: str) -> float:
-        """The median of calls with pauses between them. An HTTP library would add its own time."""
+        """The median of calls with pauses between them."""
         durations = []
 
-        with socket.create_connection(("127.0.0.1", self.port), timeout=10) as connection:
+        with connect(self.port) as connection:
             for key in range(1, 1000, 5):
-                body = json.dumps({"key": f"key-{key}", "timed": True})
-                head = f"POST /v1/call/{operation} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
+                request = encode_call(operation, f"key-{key}")
 
                 sent_at = time.monotonic()
-                connection.sendall((head + body).encode())
-                response = connection.recv(4096)
+                connection.sendall(request)
+                read_reply(connection)
                 durations.append(time.monotonic() - sent_at)
 
-                assert response.startswith(b"HTTP/1.1 200"), response
                 time.sleep(0.005)
 
         return median(durations) * 1e6
@@ -194,6 +197,59 @@ class Bank:
         """From the end of the sender's handler, so this includes its commit."""
         self.call_micros("send")
         return float(median(delay for report in self.reports() for delay in report["delays"]))
+
+    def event_micros(self) -> float:
+        """The median time from a call's reply to the event."""
+        delays = []
+
+        with connect(self.port) as connection:
+            for number in range(1, 1000, 5):
+                with open_watch(self.port, f"key-{number}") as watch:
+                    time.sleep(0.005)
+                    connection.sendall(encode_call("add", f"key-{number}"))
+                    read_reply(connection)
+
+                    replied_at = time.monotonic()
+                    read_event(watch)
+                    delays.append(time.monotonic() - replied_at)
+
+        return median(delays) * 1e6
+
+    def hot_key_rate(self, watchers: int) -> float:
+        with watching(self.port, ["key-1"] * watchers) as events:
+            rate = post_rate(self.port, "/v1/call/add", 64, 1, CALL)
+
+        assert len(events) >= watchers * SECONDS, "the watchers got less than an event per second"
+        return rate
+
+
+def cpu_seconds(pid: int) -> float:
+    user_ticks, system_ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+def watches() -> None:
+    with Ground() as ground:
+        bank = Bank(ground, "watches")
+        bank.port = bank.ports[owner_of_hot_key(ground, "watches")]
+
+        compare("µs from a reply to its event, and of one call", bank.event_micros, lambda: bank.call_micros("add"))
+        compare(
+            "calls/s for one key with 1,000 watchers at its owner, and with none",
+            lambda: bank.hot_key_rate(1000),
+            lambda: bank.hot_key_rate(0),
+        )
+
+    with Ground() as ground:
+        bank = Bank(ground, "idle")
+        pid = bank.pid
+
+        with watching(bank.port, (f"key-{number}" for number in range(10_000))):
+            seconds_before = cpu_seconds(pid)
+            time.sleep(IDLE_SECONDS)
+
+            cores = (cpu_seconds(pid) - seconds_before) / IDLE_SECONDS
+            print(f"a node with 10,000 idle watches: {resident_bytes(pid) / 2**20:.0f} MiB, {cores:.3f} cores")
 
 
 def sends() -> None:
@@ -246,7 +302,7 @@ def release() -> None:
             compare(f"calls/s to a Rust handler, {keys} keys", our_ring.rate, their_ring.rate)
 
 
-PARTS = {"sidecars": sidecars, "library": library, "scale": scale, "sends": sends, "memory": memory}
+PARTS = {part.__name__: part for part in (sidecars, library, scale, sends, watches, memory)}
 if BASELINE:
     PARTS["release"] = release
 

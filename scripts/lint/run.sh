@@ -20,7 +20,8 @@ fi
 NATS_RING_REQUIRE_CLIENTS=1 scripts/client_deps.sh >/dev/null
 clients=$(cd "${CARGO_TARGET_DIR:-target}/clients" && pwd)
 
-export PATH="$tools/python/bin:$tools/node_modules/.bin:$PATH" PYTHONPATH="$tools/python" NODE_PATH="$tools/node_modules"
+export PATH="$tools/python/bin:$tools/node_modules/.bin:$PATH" PYTHONPATH="$tools/python"
+export NODE_PATH="$tools/node_modules:$clients/typescript/node_modules"
 
 # The files that match the patterns and are not exempt.
 files() {
@@ -34,7 +35,7 @@ files '*.py' | xargs ruff check --no-cache --line-length 120 --select E,F,W,B,I,
     --config 'lint.isort.known-third-party = ["nats"]'
 files '*.py' ':!tests' | MYPYPATH="$clients/python" PYTHONPATH="$PYTHONPATH:$clients/frameworks" \
     xargs mypy --strict --follow-imports silent --cache-dir "$tools/mypy"
-files '*.js' '*.mjs' '*.cjs' | xargs eslint --config scripts/lint/eslint.config.cjs --max-warnings 0
+files '*.js' '*.mjs' '*.cjs' '*.ts' | xargs eslint --config scripts/lint/eslint.config.cjs --max-warnings 0
 tsc=(tsc --allowJs --checkJs --noEmit --strict --skipLibCheck --target es2022)
 # An import resolves only from the folder that has the package.
 cp examples/clients/client.mjs "$clients/javascript"
@@ -42,6 +43,10 @@ cp examples/workers/stateful_express.cjs "$clients/express"
 "${tsc[@]}" --module nodenext --typeRoots "$tools/node_modules/@types" --types node \
     examples/workers/*.js benches/table/*.js "$clients/javascript/client.mjs" "$clients/express/stateful_express.cjs"
 "${tsc[@]}" --module es2022 --moduleResolution bundler src/http/ui/assets/*.js
+"${tsc[@]}" --module es2022 --moduleResolution bundler --typeRoots "$tools/node_modules/@types" --types node \
+    --allowImportingTsExtensions --erasableSyntaxOnly examples/auction/worker.ts examples/auction/public/*.js
+"$clients/typescript/node_modules/.bin/openapi-typescript" docs/reference/stateful-worker.yaml |
+    diff examples/auction/contract.d.ts -
 files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go
 go vet examples/workers/stateful.go

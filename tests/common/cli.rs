@@ -40,3 +40,19 @@ fn find(program: &str, variable: &str) -> Option<PathBuf> {
 
     [installed].into_iter().chain(on_path).find(|candidate| candidate.is_file())
 }
+
+/// Skips the test if it is not installed.
+pub fn nginx() -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), root().join("target/tools/bin")]);
+    let mut candidates = folders.map(|folder| folder.join("nginx"));
+
+    candidates.find(|program| program.is_file()).unwrap_or_else(|| skip("nginx"))
+}
+
+/// The `node_modules` with tsx and openapi-typescript. Skips the test if they are not installed.
+pub fn typescript_tools() -> PathBuf {
+    let folder = root().join("target/clients/typescript/node_modules");
+
+    if folder.is_dir() { folder } else { skip("tsx and openapi-typescript") }
+}

@@ -1,7 +1,6 @@
 //! A node behind a real nginx, with nginx's defaults and with the configuration in the manual.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use crate::common::http::{Answer, Http};
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::ports::free_ports;
-use crate::common::skip::skip;
 use crate::eventually::eventually;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -30,14 +28,6 @@ struct Nginx {
     _folder: TempDir,
     address: String,
     http: Http,
-}
-
-fn program() -> PathBuf {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), crate::cli::root().join("target/tools/bin")]);
-    let mut candidates = folders.map(|folder| folder.join("nginx"));
-
-    candidates.find(|program| program.is_file()).unwrap_or_else(|| skip("nginx"))
 }
 
 impl Nginx {
@@ -66,7 +56,7 @@ impl Nginx {
         );
 
         std::fs::write(folder.path().join("nginx.conf"), config).unwrap();
-        let mut command = Command::new(program());
+        let mut command = Command::new(crate::cli::nginx());
         command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(folder.path());
 
         let process = NodeProcess::spawn_command("nginx", command);
@@ -129,7 +119,7 @@ async fn encoded_slashes_survive(nginx: &Nginx, node: &NodeProcess) {
 
 /// Checks what must hold with any configuration. Returns the servers for further checks.
 async fn check(site: &str) -> (Nginx, NodeProcess, NatsServer) {
-    program();
+    crate::cli::nginx();
     let server = NatsServer::start();
     let flags = ["--http-token", "secret", "--partitions", "4", "--cors-origin", "https://shop.example"];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);

@@ -11,6 +11,10 @@ use std::env;
 use std::process::Command;
 
 fn run(file: &str) {
+    assert!(command(file).status().unwrap().success());
+}
+
+fn command(file: &str) -> Command {
     let name = env::var_os("CHROMIUM").unwrap_or_else(|| "chromium".into());
     let path = env::var_os("PATH").unwrap();
     let chromium = env::split_paths(&path).map(|folder| folder.join(&name)).find(|program| program.is_file());
@@ -24,7 +28,8 @@ fn run(file: &str) {
     node.args(["--test-reporter=spec", &format!("tests/ui/{file}.cjs")]).current_dir(cli::root());
     node.env("NODE_PATH", libraries).env("CHROMIUM", chromium).env("PROGRAM", cli::PROGRAM);
     node.env("NATS_SERVER", cli::nats_server()).env("NATS_CLI", cli::nats_cli());
-    assert!(node.status().unwrap().success());
+
+    node
 }
 
 #[test]
@@ -55,4 +60,12 @@ fn a_stateful_ring_shows_its_state() {
 #[test]
 fn a_large_ring_is_updated_in_place() {
     run("large");
+}
+
+#[test]
+fn the_auction_conserves_money_through_nginx_a_drain_and_a_crash() {
+    let mut node = command("auction");
+    node.env("NGINX", cli::nginx()).env("TSX", cli::typescript_tools().join("tsx/dist/loader.mjs"));
+
+    assert!(node.status().unwrap().success());
 }

@@ -105,9 +105,10 @@ class Site {
       exited = once(child, "exit");
     };
     const kill = () => (child.kill("SIGKILL"), exited);
+    const hasExited = () => child.exitCode !== null || child.signalCode !== null;
     start();
     this.kills.push(kill);
-    return { start, kill, signal: (name) => child.kill(name), pid: () => child.pid };
+    return { start, kill, hasExited, signal: (name) => child.kill(name), pid: () => child.pid };
   }
 
   async startNode(name, ...flags) {

@@ -25,6 +25,7 @@ Examples:
   nats-ring dev --replicas 2 --consistency quorum   # two replicas; both acknowledge each write
   nats-ring dev --state -- python3 app.py           # three sidecars, each with a stateful worker
   nats-ring dev --state -- --lease 1s -- ./worker   # flags for the sidecars come first
+  nats-ring dev --state --site public -- ./worker   # also serve your pages on :8080
   nats-ring dev --nats nats://localhost:4222        # use an existing NATS server
   nats-ring dev kill node-2                         # add --nats if NATS is not on :4222
   nats-ring dev status --json
@@ -98,6 +99,12 @@ pub(super) struct RunArgs {
     /// Run stateful sidecars instead of cache nodes. The command after -- starts a worker, which must listen on PORT
     #[arg(long)]
     state: bool,
+    /// Serve the pages in this directory, and pass their calls and watches to the nodes
+    #[arg(long, value_name = "DIR", requires = "state")]
+    pub(super) site: Option<PathBuf>,
+    /// Port of those pages; if it is in use, dev picks another (0: any free port)
+    #[arg(long, default_value_t = 8080, value_name = "PORT", requires = "site")]
+    pub(super) site_port: u16,
     /// Extra flags to pass to each node
     #[arg(last = true, value_name = "NODE_FLAGS")]
     node_flags: Vec<String>,

@@ -9,6 +9,7 @@
 //! - `workspace`, `nats_server` and `logs`: the temporary directory, the private NATS server and the log files.
 //! - `cleanup`: a helper process that cleans up if `dev` is killed.
 //! - `status` and `hints`: the text of `dev status`, and the commands to try.
+//! - `site`: the web server for an application's pages.
 //! - `demo`: the scripted demo.
 
 mod args;
@@ -27,6 +28,7 @@ mod protocol;
 mod ring_state;
 mod run;
 mod screen;
+mod site;
 mod status;
 mod stream;
 mod view;

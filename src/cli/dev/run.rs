@@ -21,6 +21,7 @@ use super::process::{LaunchConfig, NodeEvent};
 use super::protocol::{self, ControlCommand, NodeOperation};
 use super::ring_state::{MergedRingState, PolledStatuses};
 use super::screen::{KeyAction, Screen};
+use super::site::DevSite;
 use super::status::{self, DevStatus};
 use super::stream::ConsumedStream;
 use super::view::ViewState;
@@ -51,6 +52,7 @@ struct Dev {
     control: ControlServer,
     /// `None` with `--nats`.
     server: Option<PrivateServer>,
+    site: Option<DevSite>,
     /// `None` if events are printed as lines.
     screen: Option<Screen>,
     pending: Vec<PendingCommand>,
@@ -122,6 +124,11 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
         return Err(CliError::new(Code::Usage, message));
     }
 
+    let site = match &args.site {
+        Some(directory) => Some(DevSite::start(directory, args.site_port).await?),
+        None => None,
+    };
+
     let (ring, external_options) = control::target(&args.target)?;
     let (server, options) = if args.target.nats.is_some() {
         (None, external_options)
@@ -171,6 +178,7 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
         ring_state: MergedRingState::default(),
         control,
         server,
+        site,
         screen: None,
         pending: Vec::new(),
         started: BootClock.now(),
@@ -222,6 +230,7 @@ impl Dev {
                 _ = ticks.tick() => self.draw()?,
             }
 
+            self.update_site();
             self.check_start()?;
             self.complete_pending().await;
         }
@@ -238,6 +247,15 @@ impl Dev {
             running.map(|member| (member.name.as_str(), member.polled.as_ref())).collect();
         lines.extend(self.ring_state.update(&statuses, BootClock.now()));
         lines.into_iter().for_each(|line| self.log(line));
+    }
+
+    fn update_site(&self) {
+        let Some(site) = &self.site else { return };
+
+        let is_running = |member: &&DevNode| member.process.is_some() && member.state != DevNodeState::Frozen;
+        let running = self.fleet.members.iter().filter(is_running);
+
+        site.set_nodes(running.filter_map(|member| member.address).collect());
     }
 
     /// The hints for a stateful ring suggest killing a node, which must not take the only copy of a state with it.
@@ -282,6 +300,11 @@ impl Dev {
         }
 
         print(&format!("\nRing '{}' is ready, with NATS on {}. Logs: {}\n", self.ring, self.nats, self.logs));
+
+        if let Some(site) = &self.site {
+            print(&format!("Open your page: {}", site.url));
+        }
+
         self.ui_url().into_iter().for_each(|url| print(&format!("See it in a browser: {url}\n")));
         print("Try these in another terminal, in this directory:");
         self.hints().iter().for_each(|line| print(&format!("  {line}")));
@@ -316,7 +339,8 @@ impl Dev {
     fn draw(&mut self) -> Result<(), CliError> {
         let uptime = self.uptime();
         let hints = self.hints();
-        let ui_url = self.ui_url();
+        let site_url = self.site.as_ref().map(|site| site.url.clone());
+        let browser_url = site_url.or_else(|| self.ui_url());
         let Some(screen) = &mut self.screen else { return Ok(()) };
 
         let seconds = uptime.as_secs_f64();
@@ -329,7 +353,7 @@ impl Dev {
             selected: self.selected,
             hints_only: self.hints_only,
             hints: &hints,
-            ui_url,
+            browser_url,
         };
 
         screen.draw(&view).map_err(|error| CliError::internal("cannot draw the live view", error))

@@ -50,7 +50,7 @@ pub(super) struct ViewState<'a> {
     pub(super) hints_only: bool,
     /// Example commands to try in another terminal.
     pub(super) hints: &'a [String],
-    pub(super) ui_url: Option<String>,
+    pub(super) browser_url: Option<String>,
 }
 
 pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
@@ -278,7 +278,7 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     });
 
     let waiting = waiting.iter().map(|text| Line::from(text.as_str()).fg(Color::Red));
-    let link = Line::from_iter(view.ui_url.iter().map(|url| format!(" in a browser: {url} "))).right_aligned();
+    let link = Line::from_iter(view.browser_url.iter().map(|url| format!(" in a browser: {url} "))).right_aligned();
     frame.render_widget(
         Paragraph::new(waiting.chain(shown).collect::<Vec<_>>()).block(bordered_block(" events ").title(link)),
         area,
@@ -359,7 +359,7 @@ mod tests {
             selected: 1,
             hints_only,
             hints,
-            ui_url: Some("http://localhost:8081/ui".to_owned()),
+            browser_url: Some("http://localhost:8081/ui".to_owned()),
         };
 
         terminal.draw(|frame| draw(frame, &view)).unwrap();
@@ -455,7 +455,7 @@ mod tests {
             selected: 0,
             hints_only: false,
             hints: &[],
-            ui_url: None,
+            browser_url: None,
         };
 
         for width in [40, WIDTH, 200] {

@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use page::{Example, Step, examples};
-use reader::{Reader, number_after};
+use reader::{DEV, Reader, number_after};
 use sandbox::{STATUS_MARKER, STEP_LIMIT, Sandbox, TERMINAL};
 
 use crate::cli::{PROGRAM, root};
@@ -35,6 +35,7 @@ macro_rules! pages {
 pages! {
     readme: "README.md",
     getting_started: "docs/getting-started.md",
+    auction: "docs/guides/auction.md",
     backup: "docs/guides/backup.md",
     databases: "docs/guides/databases.md",
     deploying: "docs/guides/deploying.md",
@@ -92,7 +93,8 @@ async fn follow_page(path: &str) {
     let ring = page::examples(&read("README.md")).into_iter().find(|example| runs(example, "nats-server")).unwrap();
     examples.retain(|example| *example != ring);
 
-    if !examples.iter().any(|example| runs(example, "nats-server")) {
+    let starts_dev = examples.iter().flat_map(|example| &example.steps).any(|step| text_of(step).starts_with(DEV));
+    if !starts_dev && !examples.iter().any(|example| runs(example, "nats-server")) {
         examples.insert(0, ring);
     }
 
@@ -102,12 +104,33 @@ async fn follow_page(path: &str) {
         reader.sandbox.add_nats_cli();
     }
 
+    if examples.iter().any(|example| runs(example, "npm")) {
+        reader.sandbox.add_npm();
+    }
+
     if examples.iter().any(|e| runs(e, "sqlite3")) && Command::new("sqlite3").arg("--version").output().is_err() {
         skip("sqlite3");
     }
 
     for example in &examples {
         reader.follow(example).await;
+    }
+}
+
+#[test]
+fn the_tutorial_quotes_the_auctions_files() {
+    let page = read("docs/guides/auction.md");
+    let unindented = |text: &str| Vec::from_iter(text.lines().map(str::trim_start)).join("\n");
+
+    for (language, file) in [("ts", "auction.ts"), ("js", "public/ring.js"), ("nginx", "nginx.conf")] {
+        let source = unindented(&read(&format!("examples/auction/{file}")));
+        let opening = format!("```{language}\n");
+        assert!(page.contains(&opening));
+
+        for rest in page.split(&opening).skip(1) {
+            let (block, _) = rest.split_once("```").unwrap();
+            assert!(source.contains(&unindented(block)), "{file} lacks:\n{block}");
+        }
     }
 }
 

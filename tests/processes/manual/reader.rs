@@ -9,6 +9,9 @@ use super::sandbox::{STATUS_MARKER, STEP_LIMIT, Sandbox, TERMINAL};
 use crate::eventually::eventually;
 use crate::http::Http;
 
+/// Starts a command that runs a whole ring.
+pub const DEV: &str = "nats-ring dev --state";
+
 pub struct Reader {
     pub sandbox: Sandbox,
     nodes: Vec<Node>,
@@ -57,6 +60,14 @@ impl Reader {
             self.sandbox.start(line, &format!("nats-server {documented}"));
             eventually(STEP_LIMIT, line, || async {
                 TcpStream::connect(("127.0.0.1", port)).map_err(|e| e.to_string())
+            })
+            .await;
+        } else if line.starts_with(DEV) {
+            self.sandbox
+                .start(&line.replace(DEV, &format!("{DEV} --nats-port 4222 --http-from 0 --site-port 8080")), TERMINAL);
+            eventually(STEP_LIMIT, line, || async {
+                let log = self.sandbox.log(TERMINAL);
+                if log.contains("Press Ctrl-C") { Ok(()) } else { Err(log) }
             })
             .await;
         } else if let Some(name) = word_after(line, "-node ") {

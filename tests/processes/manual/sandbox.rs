@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::cli::{PROGRAM, nats_cli, nats_server, root};
+use crate::cli::{PROGRAM, nats_cli, nats_server, root, typescript_tools};
 use crate::server_conf::{ConfFolder, PortMap};
 
 /// The limit for any one step. Generous, because other tests share the machine.
@@ -39,7 +39,10 @@ impl Sandbox {
             fs::create_dir(sandbox.path().join(folder)).unwrap();
         }
 
-        std::os::unix::fs::symlink(root().join("examples"), sandbox.path().join("examples")).unwrap();
+        for folder in ["docs", "examples"] {
+            std::os::unix::fs::symlink(root().join(folder), sandbox.path().join(folder)).unwrap();
+        }
+
         let status = format!("write-out = \"%{{stderr}}{STATUS_MARKER}%{{http_code}}]\\n\"");
         fs::write(sandbox.path().join(".curlrc"), format!("silent\nshow-error\nnoproxy = \"*\"\n{status}\n")).unwrap();
 
@@ -49,7 +52,10 @@ impl Sandbox {
         let plain = format!("exec '{server}' -a 127.0.0.1 -p {port} -sd nats/.data/plain \"$@\"");
 
         sandbox.shim("nats-server", &format!("{configured}\n{plain}"));
-        sandbox.shim("nats-ring", &format!("exec '{}' \"$@\"", PROGRAM));
+
+        // `dev` takes its server only from a flag.
+        let with_server = r#"[ "$1 $2" != "dev kill" ] || set -- "$@" --nats "$NATS_URL""#;
+        sandbox.shim("nats-ring", &format!("{with_server}\nexec '{PROGRAM}' \"$@\""));
 
         let examples = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples");
         let run_example = format!("'run --example counter') exec '{}/counter' ;;", examples.display());
@@ -66,6 +72,14 @@ impl Sandbox {
     /// Puts the `nats` CLI on PATH. Skips the test if it is not installed.
     pub fn add_nats_cli(&self) {
         self.shim("nats", &format!("exec '{}' \"$@\"", nats_cli().display()));
+    }
+
+    /// Lets `npm install --global` link the tools that are installed for the tests. Skips the test without them.
+    pub fn add_npm(&self) {
+        let programs = typescript_tools().join(".bin");
+        let link = format!("for name; do ln -s '{}'/\"$name\" .bin; done", programs.display());
+
+        self.shim("npm", &format!("[ \"$1 $2\" = 'install --global' ] || exit 99\nshift 2\n{link}"));
     }
 
     pub fn path(&self) -> &Path {
@@ -96,6 +110,7 @@ impl Sandbox {
         let nats = format!("nats://127.0.0.1:{}", self.ports().get(4222));
         command.env("PATH", path).env("HOME", self.path()).env("CURL_HOME", self.path());
         command.env("NO_COLOR", "1").env("NATS_URL", &nats).env("NATS_RING_NATS", &nats);
+        command.env("NATS_SERVER", nats_server());
         command.env_remove("XDG_CONFIG_HOME").env_remove("CARGO").env_remove("MAKEFLAGS").env_remove("MAKELEVEL");
 
         let output = OpenOptions::new().create(true).append(true).open(self.path().join(".logs").join(log)).unwrap();

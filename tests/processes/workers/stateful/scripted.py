@@ -1,6 +1,7 @@
 """A stateful worker whose calls say how it responds.
 
 In the folder CONTROL, the file `down` makes it fail its health checks, and `operations` lists further operations.
+`broken` makes it fail a `peek` without a body.
 """
 
 import json
@@ -37,6 +38,9 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(200, json.dumps({"state": (turn["state"] or 0) + 1000}))
         elif self.path == "/call/echo":
             self.respond(200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}')
+        elif self.path == "/call/peek" and body is None:
+            reply = [turn["state"], *turn.get("headers", {}).values()]
+            self.respond(500 if (CONTROL / "broken").exists() else 200, json.dumps({"reply": reply}))
         elif self.path in ("/call/respond", "/call/peek"):
             self.respond(body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0)))
         elif body == "fail once":

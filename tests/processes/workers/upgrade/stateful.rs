@@ -16,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{KEYS, NODES, replace, wait_for_more};
 use crate::common::cli::PROGRAM;
+use crate::common::event_stream::EventStream;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -43,6 +44,7 @@ tests_from!(
     V0_5,
     [
         sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded,
+        a_watch_names_the_cause_until_its_owner_is_upgraded,
         the_release_runs_a_ring_that_this_version_has_restored,
         this_version_recovers_from_the_releases_snapshots_and_log,
         the_release_recovers_from_this_versions_snapshots_and_log,
@@ -57,7 +59,8 @@ fn respond(path: &str, turn: &Value, accepts_timers: bool) -> Option<Value> {
     let state = &turn["state"];
 
     match path {
-        "/health" => Some(json!({ "operations": ["add", "respond"] })),
+        "/health" => Some(json!({ "operations": ["add", "respond"], "reads": ["peek"] })),
+        "/call/peek" => Some(json!({ "reply": state })),
         "/call/respond" => Some(turn["body"]["response"].clone()),
         "/call/add" => {
             let count = state.as_u64().unwrap_or(0) + 1;
@@ -370,6 +373,23 @@ async fn a_rolling_upgrade_and_rollback_keeps_exact_totals(release: Release) {
     for key in 0..KEYS {
         wait_for_state(&nodes[0], &format!("calls-{key}"), json!(rounds.get())).await;
     }
+}
+
+async fn a_watch_names_the_cause_until_its_owner_is_upgraded(release: Release) {
+    const FLAGS: &str = "--partitions 1 --lease 30s";
+
+    let fixture = StatefulFixture::new().await;
+    let old = fixture.start(&release.program(), FLAGS).await;
+    fixture.add("a", "first").await;
+
+    let new = NodeProcess::spawn_command("w2", fixture.command(Path::new(PROGRAM), "w2", FLAGS));
+    new.wait_ready(LIMIT).await;
+
+    let mut events = EventStream::open(&new.url("/v1/watch/peek?key=a").await, &[]).await;
+    events.assert_receives("upgrade all nodes").await;
+
+    drain(&old).await;
+    events.assert_receives("data: 1\n").await;
 }
 
 async fn sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded(release: Release) {

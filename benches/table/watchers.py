@@ -1,0 +1,72 @@
+"""Raw HTTP clients for state_rates.py. An HTTP library would add its own time."""
+
+import json
+import resource
+import selectors
+import socket
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from threading import Event, Thread
+
+
+def connect(port: int) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", port), timeout=10)
+
+
+def encode_call(operation: str, key: str) -> bytes:
+    body = json.dumps({"key": key, "timed": True})
+    head = f"POST /v1/call/{operation} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
+
+    return (head + body).encode()
+
+
+def read_reply(connection: socket.socket) -> None:
+    response = connection.recv(4096)
+    assert response.startswith(b"HTTP/1.1 200"), response
+
+
+def read_event(connection: socket.socket) -> None:
+    received = b""
+    while b"data: " not in received:
+        chunk = connection.recv(4096)
+        assert chunk and b"error" not in chunk, chunk
+        received += chunk
+
+
+def open_watch(port: int, key: str) -> socket.socket:
+    """Returns after the first event."""
+    connection = connect(port)
+    connection.sendall(f"GET /v1/watch/balance?key={key} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    read_event(connection)
+
+    return connection
+
+
+@contextmanager
+def watching(port: int, keys: Iterable[str]) -> Iterator[list[bytes]]:
+    """Keeps a watch of each key open, and collects what they receive. Fails if one ends or reports an error."""
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+
+    chunks: list[bytes] = []
+    stopping = Event()
+
+    with ExitStack() as stack:
+        selector = stack.enter_context(selectors.DefaultSelector())
+        for key in keys:
+            connection = stack.enter_context(open_watch(port, key))
+            connection.setblocking(False)
+            selector.register(connection, selectors.EVENT_READ, connection)
+
+        def collect() -> None:
+            while not stopping.is_set():
+                chunks.extend(ready.data.recv(4096) for ready, _ in selector.select(0.1))
+
+        collector = Thread(target=collect)
+        collector.start()
+        stack.callback(collector.join)
+        stack.callback(stopping.set)
+
+        yield chunks
+
+    assert all(chunk and b"error" not in chunk for chunk in chunks)

@@ -1,0 +1,153 @@
+openapi: 3.1.0
+info:
+  title: nats-ring stateful worker
+  version: "0.6"
+  description: The requests of a sidecar with --state to its worker. Later releases may add fields to them.
+  license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
+
+paths:
+  /health:
+    get:
+      operationId: health
+      summary: List the operations
+      responses:
+        "200":
+          description: The worker is ready
+          content: { application/json: { schema: { $ref: "#/components/schemas/Health" } } }
+
+  /call/{operation}:
+    post:
+      operationId: call
+      summary: Handle a call, a read or a send
+      parameters:
+        - { name: operation, in: path, required: true, schema: { type: string } }
+      requestBody:
+        required: true
+        content: { application/json: { schema: { $ref: "#/components/schemas/CallTurn" } } }
+      responses:
+        "200": { $ref: "#/components/responses/Commit" }
+        4XX: { description: "Rejects a call, unless the status is 429. A send is retried" }
+
+  /timer:
+    post:
+      operationId: timer
+      summary: Handle a timer that has fired
+      requestBody:
+        required: true
+        content: { application/json: { schema: { $ref: "#/components/schemas/TimerTurn" } } }
+      responses:
+        "200": { $ref: "#/components/responses/Commit" }
+
+  /message:
+    post:
+      operationId: message
+      summary: Handle a message of the consumed stream
+      requestBody:
+        required: true
+        content: { application/json: { schema: { $ref: "#/components/schemas/MessageTurn" } } }
+      responses:
+        "200": { $ref: "#/components/responses/Commit" }
+
+components:
+  responses:
+    Commit:
+      description: The effects of the turn, which commit together
+      content: { application/json: { schema: { $ref: "#/components/schemas/TurnResult" } } }
+
+  schemas:
+    Health:
+      type: object
+      required: [nulls]
+      properties:
+        operations: { type: [array, "null"], items: { type: string } }
+        reads: { type: [array, "null"], items: { type: string }, description: "These change nothing, and can be watched" }
+        internal: { type: [array, "null"], items: { type: string }, description: Only sends reach these }
+        nulls:
+          type: string
+          enum: [ignore]
+          description: Makes a null in a result the same as an omitted field, as generated types need
+
+    Turn:
+      type: object
+      required: [key, state, id, attempt, timer]
+      properties:
+        key: { type: string }
+        state: { description: "The key's state, or null if it has none" }
+        id: { type: string, description: The same if the turn runs again }
+        attempt: { type: integer, format: int64, description: Counts this owner's attempts from 1 }
+        timer: { type: [number, "null"], format: double, description: Seconds until the unnamed timer fires }
+        timers:
+          type: object
+          additionalProperties: { type: number, format: double }
+          description: Seconds until each named timer fires
+
+    CallTurn:
+      allOf:
+        - $ref: "#/components/schemas/Turn"
+        - type: object
+          properties:
+            body: { description: "Any JSON, or null if the body was empty" }
+            body_base64: { type: string, description: "Replaces body, if that is not JSON" }
+            from: { type: string, description: "The sender's key, only in a send" }
+            headers:
+              type: object
+              additionalProperties: { type: string }
+              description: Those of --forward-headers, by their names in lower case
+
+    TimerTurn:
+      allOf:
+        - $ref: "#/components/schemas/Turn"
+        - type: object
+          properties:
+            name: { type: string, description: Omitted for the unnamed timer }
+
+    MessageTurn:
+      allOf:
+        - $ref: "#/components/schemas/Turn"
+        - type: object
+          required: [subject, sequence, timestamp, headers]
+          properties:
+            body: { description: "Any JSON, or null if the message was empty" }
+            body_base64: { type: string, description: "Replaces body, if that is not JSON" }
+            subject: { type: string }
+            sequence: { type: integer, format: int64 }
+            timestamp: { type: string, format: date-time }
+            headers: { type: object, additionalProperties: { type: string } }
+
+    TurnResult:
+      type: object
+      additionalProperties: false
+      properties:
+        state: { description: Replaces the state }
+        reply: { description: Is sent to the caller }
+        timer: { type: [number, "null"], format: double, description: "Sets the unnamed timer, in seconds from now" }
+        timers:
+          type: [object, "null"]
+          additionalProperties: { type: [number, "null"], format: double }
+          description: Sets timers by name, in seconds from now
+        send: { type: [array, "null"], maxItems: 2048, items: { $ref: "#/components/schemas/Send" } }
+        publish: { type: [array, "null"], items: { $ref: "#/components/schemas/Publish" } }
+        clear:
+          type: [array, "null"]
+          items: { type: string, pattern: "^(state$|timers?$|timer:)" }
+          description: 'What to delete: "state", "timer", "timers" or "timer:<name>"'
+
+    Send:
+      type: object
+      additionalProperties: false
+      required: [key, operation]
+      properties:
+        key: { type: string }
+        operation: { type: string }
+        body: { description: Any JSON }
+        body_base64: { type: [string, "null"], description: Bytes instead of body }
+
+    Publish:
+      type: object
+      additionalProperties: false
+      required: [subject]
+      properties:
+        subject: { type: string }
+        body: { description: "A string is published as text, and any other value as JSON" }
+        body_base64: { type: [string, "null"], description: Bytes instead of body }
+        headers: { type: [object, "null"], additionalProperties: { type: string } }

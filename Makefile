@@ -29,9 +29,9 @@ BOTH := --no-print-directory -j2
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-watches sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
-.PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-upgrades previous-all
+.PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-release previous-all
 .PHONY: build-program server-beside install-beside
-.PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
+.PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short sim-long faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
 list_targets = awk -F ':.* $(1) ' '/^[a-z-]+:.* $(1) / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -54,7 +54,7 @@ test: ## tier 1: test every feature, with real NATS servers; ONLY='http lib::cac
 test-long: install clients previous ### run the remaining tests and the upgrade from the previous release; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --tier=checks $(ONLY)
 
-test-upgrades: install previous-all ### run the upgrades from the older releases; takes ONLY
+test-release: install previous-all ### run the longest tests and the upgrades from the older releases; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --tier=release-check $(ONLY)
 
 test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, Chromium and others
@@ -285,17 +285,18 @@ build-checks:
 	$(TEST_CARGO) test --locked --no-run --test runner --test sim --test campaign
 	$(TEST_CARGO) test --locked --test runner -- --tier=checks --no-run
 
-# Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
-# 120 that vary how a command reaches its owner, 40 with unequal memory and 60 with bursts. Then 60 stateful rings,
-# 120 with sends, 40 with watches, 140 stream consumers and 120 full caches. Seeds below 501 never read from replicas.
-sim-short: ### run the simulation's seeds of `make checks`
+# The ranges of seeds are: ordinary, with withdrawals, with slow links, with varied ways to the owner, with unequal
+# memory, and with bursts. Seeds below 501 never read from replicas.
+sim_campaigns = for seeds in $(1); do SIM_SEEDS=$$seeds $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture || exit 1; done
+
+sim-long: ### run the simulation's seeds of `make release-check`
+	$(call sim_campaigns,601..1001 4000000020..4000000090 5000000030..5000000150)
+	$(call sim_campaigns,6000000030..6000000120 7000000010..7000000040 8000000010..8000000060)
+
+sim-short: ### run the simulation's seeds of `make checks`, which include every regression seed and guard seed
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
-	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
-	SIM_SEEDS=4000000000..4000000090 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
-	SIM_SEEDS=5000000000..5000000150 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
-	SIM_SEEDS=6000000000..6000000120 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
-	SIM_SEEDS=7000000000..7000000040 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
-	SIM_SEEDS=8000000000..8000000060 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
+	$(call sim_campaigns,501..601 4000000000..4000000020 5000000000..5000000030)
+	$(call sim_campaigns,6000000000..6000000030 7000000000..7000000010 8000000000..8000000010)
 	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 	$(MAKE) --no-print-directory sim-sends SEEDS=6..126
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46

@@ -56,8 +56,9 @@ beside() {
 
 checks() {
     # The exclusive tests run one at a time, which leaves a core for the simulation and the slow linters.
-    steps format-check lint deny build-checks previous &&
-        beside "faults-short test-long" "sim-short clippy api docs light" &&
+    steps format-check deny build-checks &&
+        beside "faults-short" "lint previous" &&
+        beside "test-long" "sim-short clippy api docs light" &&
         steps busy-short
 }
 
@@ -74,7 +75,7 @@ release_check() {
 
     beside "build-release" "previous-all features" &&
         steps bench-check bench-short test-dist &&
-        beside "test-upgrades faults" "test-install" &&
+        beside "test-release faults" "sim-long test-install" &&
         steps busy large
 }
 

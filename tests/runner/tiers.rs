@@ -90,6 +90,17 @@ const CHECKS: &[&str] = &[
     "processes::workers::streams::stalls::",
 ];
 
+/// Name prefixes of the tests that are left to `make release-check`. Each group takes minutes, and the second tier has
+/// shorter tests of the same code.
+const RELEASE_CHECK: &[&str] = &[
+    "faults::moves::",
+    "faults::partial_network::nodes::",
+    "faults::slow_links::saturation::",
+    "faults::slow_links::sweep::",
+    "memory::planner::histories_of_",
+    "processes::postgres::failover::an_old_connection_",
+];
+
 /// Ends the name of a test that repeats another on the oldest supported server, which `make test` does not install.
 const OLDEST_SERVER: &str = "::oldest";
 
@@ -112,7 +123,7 @@ impl Tier {
             return Self::Checks;
         }
 
-        if name.contains(ANY_RELEASE) {
+        if name.contains(ANY_RELEASE) || RELEASE_CHECK.iter().any(|prefix| name.starts_with(prefix)) {
             return Self::ReleaseCheck;
         }
 
@@ -121,12 +132,14 @@ impl Tier {
     }
 
     pub fn has_tests_in(self, program: &str) -> bool {
-        let is_listed = CHECKS.iter().any(|prefix| program_of(prefix) == program);
+        let is_listed_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| program_of(prefix) == program);
 
         match self {
             Self::Test => !CHECKS_PROGRAMS.contains(&program) && program != SIMULATION,
-            Self::Checks => CHECKS_PROGRAMS.contains(&program) || UPGRADE_PROGRAMS.contains(&program) || is_listed,
-            Self::ReleaseCheck => UPGRADE_PROGRAMS.contains(&program),
+            Self::Checks => {
+                CHECKS_PROGRAMS.contains(&program) || UPGRADE_PROGRAMS.contains(&program) || is_listed_in(CHECKS)
+            }
+            Self::ReleaseCheck => UPGRADE_PROGRAMS.contains(&program) || is_listed_in(RELEASE_CHECK),
         }
     }
 
@@ -151,7 +164,7 @@ impl Tier {
         match self {
             Self::Test => "test",
             Self::Checks => "test-long",
-            Self::ReleaseCheck => "test-upgrades",
+            Self::ReleaseCheck => "test-release",
         }
     }
 }
@@ -161,7 +174,7 @@ pub fn stale_prefix(names: &[&str]) -> Option<&'static str> {
     let is_built = |prefix: &str| names.iter().any(|name| program_of(name) == program_of(prefix));
     let matches = |prefix: &str| names.iter().any(|name| name.starts_with(prefix));
 
-    CHECKS.iter().copied().find(|prefix| is_built(prefix) && !matches(prefix))
+    CHECKS.iter().chain(RELEASE_CHECK).copied().find(|prefix| is_built(prefix) && !matches(prefix))
 }
 
 /// The make target that runs a test, given its full name.

@@ -112,7 +112,8 @@ function earn({ state, body: amount }: Sent<Account, number>): Result<Account> {
 
 function balance(turn: Call<Account>): Result<never> {
   // EventSource cannot send a header, so without a proxy there is no caller.
-  check(!turn.headers?.["x-user"] || callerOf(turn) === turn.key, "This is not your account.");
+  const user = turn.headers?.["x-user"];
+  check(!user || callerOf(turn) === turn.key, `This is not your account. You are signed in as ${user}.`);
 
   return { reply: turn.state ?? NEW_ACCOUNT };
 }

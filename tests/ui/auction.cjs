@@ -98,6 +98,7 @@ test("two pages bid through a drain and a crash, and no money is lost", async (t
       price += 40;
       await bid(alice, price);
       await bothShow("#price", new RegExp(`^${price}$`));
+      await shows(bob, "#notice", /^(?!Sending)./);
       if (!signal) continue;
 
       await eventually(() => assert.ok(owner.hasExited()));
@@ -105,10 +106,14 @@ test("two pages bid through a drain and a crash, and no money is lost", async (t
       await replicated(nodes);
     }
 
-    await bid(bob, 5000);
-    await shows(bob, "#notice", /cannot afford 5000/);
-    await bid(bob, 5);
-    await shows(bob, "#notice", /^Bid a whole number over 220\.$/);
+    await shows(bob, "#reserved", /^0$/);
+
+    for (let round = 0; round < 2; round++) {
+      await bid(bob, 5000);
+      await shows(bob, "#notice", /cannot afford 5000/);
+      await bid(bob, 5);
+      await shows(bob, "#notice", /^Bid a whole number over 220\.$/);
+    }
 
     await bid(bob, 240);
     await shows(alice, "#account", /Available 1000 Reserved 0/);

@@ -9,6 +9,7 @@ const user = query.get("user") ?? "";
 const lotNumber = Number(query.get("lot")) || 1;
 const lotKey = `lot:${lotNumber}`;
 let closesAt = 0;
+let accountNotice = "";
 
 /** @type {(id: string) => HTMLElement} */
 const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -57,6 +58,7 @@ function showClock() {
 
 /** @param {Account} account @returns {void} */
 function showAccount({ free, reserved, won, notice }) {
+  accountNotice = notice;
   show({ user, free, reserved, won, notice });
   byId("account").hidden = false;
 }
@@ -65,9 +67,13 @@ function showAccount({ free, reserved, won, notice }) {
 function callOnSubmit(operation, bodyOf) {
   const form = /** @type {HTMLFormElement} */ (byId(operation));
 
-  form.addEventListener("submit", (event) => {
+  form.addEventListener("submit", async (event) => {
     event.preventDefault();
-    call(operation, lotKey, bodyOf(new FormData(form)), user).catch((error) => show({ notice: error.message }));
+    show({ notice: "Sending…" });
+
+    const sent = call(operation, lotKey, bodyOf(new FormData(form)), user);
+    const notice = await sent.then(() => accountNotice).catch((error) => error.message);
+    show({ notice });
   });
 }
 

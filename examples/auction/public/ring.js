@@ -1,4 +1,4 @@
-// Calls and watches from a browser.
+// Calls and watches from a browser. The worker must reject with `{"error":{"message"}}`, as the ring does.
 
 const RETRY_MS = 1000;
 const ATTEMPTS = 15;
@@ -15,12 +15,13 @@ export async function call(operation, key, body, user) {
   const request = { method: "POST", headers: { "Idempotency-Key": id, "X-User": user }, body: JSON.stringify(body) };
 
   for (let attempt = 1; attempt <= ATTEMPTS; attempt++) {
-    const response = await fetch(url, { ...request, signal: AbortSignal.timeout(ATTEMPT_TIMEOUT_MS) }).catch(() => null);
-    if (response?.ok) return response.json();
+    const signal = AbortSignal.timeout(ATTEMPT_TIMEOUT_MS);
+    const response = await fetch(url, { ...request, signal }).catch(() => undefined);
+    const json = await response?.json().catch(() => undefined);
+    if (response?.ok && json !== undefined) return json;
 
-    if (response && response.status < 500 && response.status !== 429) {
-      const rejection = await response.json().catch(() => null);
-      throw new Error(rejection?.error?.message ?? `The request failed with status ${response.status}.`);
+    if (response && response.status >= 400 && response.status < 500 && response.status !== 429) {
+      throw new Error(json?.error?.message ?? `The request failed with status ${response.status}.`);
     }
 
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));

@@ -289,16 +289,14 @@ fn print_event(event: &ReplyEvent, output: &mut Output) -> CommandResult {
 }
 
 fn print_reply(reply: &[u8], output: &mut Output) -> CommandResult {
-    if !output.json {
-        return output.value(&String::from_utf8_lossy(reply));
+    let json_line = serde_json::from_slice::<&RawValue>(reply).map(|json| json.get().replace(['\r', '\n'], " "));
+
+    match json_line {
+        Ok(line) if output.json => output.line(&format!(r#"{{"event":"reply","reply":{line}}}"#)),
+        Ok(line) => output.value(&line),
+        Err(_) if output.json => output.document(&json!({ "event": "reply", "reply_base64": BASE64.encode(reply) })),
+        Err(_) => output.value(&String::from_utf8_lossy(reply)),
     }
-
-    let Ok(reply) = serde_json::from_slice::<&RawValue>(reply) else {
-        return output.document(&json!({ "event": "reply", "reply_base64": BASE64.encode(reply) }));
-    };
-
-    let reply = reply.get().replace(['\r', '\n'], " ");
-    output.line(&format!(r#"{{"event":"reply","reply":{reply}}}"#))
 }
 
 async fn set(SetStateArgs { target: KeyArgs { key, client }, state }: SetStateArgs) -> CommandResult {

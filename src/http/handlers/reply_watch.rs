@@ -72,10 +72,12 @@ pub(in crate::http) async fn watch(
     let body = Bytes::from(parameter(query, "body")?.unwrap_or_default());
     check_json(&body)?;
 
+    // Browsers reconnect after a stream ends, but not after an error status.
+    let is_reconnecting = headers.contains_key("last-event-id");
+
     let permit = match WatchPermit::acquire(&state) {
         Ok(permit) => permit,
-        // Browsers reconnect after a stream ends, but not after an error status.
-        Err(error) if headers.contains_key("last-event-id") => {
+        Err(error) if is_reconnecting => {
             let event = reply_events::encode(&ReplyEvent::Failed(error).into());
             return Ok(event_response([PREAMBLE, event].concat().into()));
         }
@@ -83,11 +85,16 @@ pub(in crate::http) async fn watch(
     };
 
     let mut replies = state.client.subscribe(&key, &state.routed_operation(operation, &headers), body)?;
-    let confirmation = replies.confirm().await;
 
-    // If only the owner lacks the read, a deploy is in progress, and the watch outlasts it.
-    if !state.service.only_reads(operation) {
-        confirmation?;
+    // The request counts against the limits of calls until it has a response, so it usually does not wait for the
+    // owner. If only the owner lacks the read, a deploy is in progress, and the watch outlasts it.
+    if !state.service.only_reads(operation) && !is_reconnecting {
+        replies.confirm().await?;
+    }
+
+    // A draining node ends the stream at once, and a client without another node should still get a reply.
+    if state.status.shutdown.is_cancelled() {
+        let _ = replies.confirm().await;
     }
 
     let chunks = stream::unfold(OpenWatch { replies, permit }, OpenWatch::next_chunk);
@@ -105,7 +112,7 @@ struct OpenWatch {
 }
 
 impl OpenWatch {
-    /// `None` ends the response, after which a browser reconnects. A draining node still sends the first event.
+    /// `None` ends the response, after which a browser reconnects.
     async fn next_chunk(mut self) -> Option<(Bytes, Self)> {
         let chunk = tokio::select! {
             biased;

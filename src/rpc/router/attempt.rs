@@ -61,6 +61,8 @@ pub(super) enum RemoteRequest {
     Queued(Box<dyn QueuedRequest>),
     /// To be sent with `Bus::request`.
     Unsent(Intent, Vec<u8>),
+    /// Like `Unsent`, and never in a bundle.
+    LongPoll(Vec<u8>),
 }
 
 /// The outcome of one attempt.

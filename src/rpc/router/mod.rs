@@ -48,7 +48,7 @@ use crate::types::{
     Time, lazy_timeout,
 };
 
-use attempt::{AttemptOutcome, EarlierAttempts, StartedAttempt, outcome_of_rejection, unknown_error};
+use attempt::{AttemptOutcome, EarlierAttempts, RemoteRequest, StartedAttempt, outcome_of_rejection, unknown_error};
 use call_state::{CallState, UnreachableCount};
 #[cfg(feature = "http")]
 pub(crate) use pauses::Pauses;
@@ -182,11 +182,12 @@ impl Router {
         self.server.local().read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// `None` while the partition has no owner.
+    /// `None` while the partition has no owner, or this process no connection.
     pub(crate) fn owner_path(&self, partition: PartitionId) -> Option<AttemptPath> {
         let route = self.parts.table.prepared_route(partition)?;
+        let path = AttemptPath { epoch: route.route.epoch, connects: self.parts.bus.connects() };
 
-        Some(AttemptPath { epoch: route.route.epoch, connects: self.parts.bus.connects() })
+        self.parts.bus.is_connected().then_some(path)
     }
 
     pub(crate) fn now(&self) -> Time {
@@ -210,6 +211,27 @@ impl Router {
 
         let call = &mut self.begin(key, operation, payload, options);
         let attempt = self.start_attempt(call, call.started_at);
+        self.finish(call, attempt).await
+    }
+
+    /// Like [`Caller::call`], for a request whose response is late on purpose. In a bundle, that would suspend the
+    /// bundling of all calls to its owner.
+    pub(crate) async fn long_poll(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<Reply, CallError> {
+        let call = &mut self.begin(key, operation, payload, CallOptions { timeout, resend: Resend::Never });
+        let mut attempt = self.start_attempt(call, call.started_at);
+
+        if let StartedAttempt::Remote(remote) = &mut attempt
+            && let RemoteRequest::Unsent(_, message) = &mut remote.request
+        {
+            remote.request = RemoteRequest::LongPoll(std::mem::take(message));
+        }
+
         self.finish(call, attempt).await
     }
 

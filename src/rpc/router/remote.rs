@@ -24,6 +24,8 @@ use crate::types::{PartitionId, RandomSource, Time};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a read waits for a silent owner before replicas may serve it. A merely busy owner has responded by then.
 const SILENCE_BEFORE_FALLBACK: Duration = Duration::from_millis(1750);
+/// The owner ignores it, but a request with a header is not bundled.
+const LONG_POLL_HEADER: &str = "Nats-Ring-Long-Poll";
 
 /// The result of waiting for a response to any attempt of a call.
 enum AttemptWait {
@@ -116,6 +118,13 @@ impl RemoteCaller<'_> {
                 let bus = Arc::clone(self.io.bus);
                 let subject = intent.at(&route.subject);
                 async move { bus.request(&subject, Vec::new(), message.into(), remaining).await }.boxed()
+            }
+            RemoteRequest::LongPoll(message) => {
+                let bus = Arc::clone(self.io.bus);
+                let subject = Intent::Call.at(&route.subject);
+                let headers = vec![(LONG_POLL_HEADER.to_owned(), "1".to_owned())];
+
+                async move { bus.request(&subject, headers, message.into(), remaining).await }.boxed()
             }
         };
 

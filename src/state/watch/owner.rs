@@ -2,8 +2,10 @@
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead};
@@ -40,8 +42,11 @@ pub(in crate::state) async fn read(
     executor.store.owned(grant)?.check_takes_calls()?;
 
     let (entry, _) = executor.current_entry(grant, &key)?;
-    let call = Call { key: Arc::clone(&key), request, caller };
-    let UncommittedOutcome { outcome, version } = executor.read(grant, call).await?;
+
+    // A watch repeats its read for ever. The calls that wait behind it must have time left.
+    let limit = request.remaining / 2;
+    let read = executor.read(grant, Call { key: Arc::clone(&key), request, caller });
+    let UncommittedOutcome { outcome, version } = timeout(limit, read).await.map_err(|_| too_slow(limit))??;
 
     if outcome.as_ref().is_err_and(|error| !is_rejection(error)) {
         return Ok(UncommittedOutcome { outcome, version });
@@ -52,6 +57,12 @@ pub(in crate::state) async fn read(
 
     let outcome = inspection::encode(&WatchedOutcome { digest: digest_of(&entry), outcome });
     Ok(UncommittedOutcome { outcome, version })
+}
+
+fn too_slow(limit: Duration) -> ServiceError {
+    let message = format!("the watched read did not finish within {limit:.1?}, which is half of the time for a call");
+
+    ServiceError::new(ErrorCode::Unavailable, message)
 }
 
 fn check_is_read(handler: &dyn RawHandler, operation: &str) -> Result<(), ServiceError> {
@@ -92,7 +103,7 @@ pub(in crate::state) fn wait(
     let changed = held.next_change_of(key, store.clock.now() + WAIT_TIME);
 
     Ok(Some(Box::pin(async move {
-        let _ = tokio::time::timeout(WAIT_TIME, changed.cancelled()).await;
+        let _ = timeout(WAIT_TIME, changed.cancelled()).await;
         drop(permit);
 
         Ok(())

@@ -1,20 +1,22 @@
 //! The task of one watched key. It runs one read at a time, so watchers take at most one place in the key's queue, and
 //! no reply is older than the one before it. Start at `KeyReader::run`.
 
+use std::future::{pending, poll_fn, ready};
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::{BoxFuture, MaybeDone, OptionFuture, maybe_done};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use super::event::{ReplyEvent, SharedEvent};
 use super::routes::RouteMonitor;
-use super::watchers::KeyWatchers;
+use super::watchers::{KeyWatchers, StartedRead};
 use super::wire::{KeyDigest, READ_OPERATION, WAIT_OPERATION, WAIT_TIME, WatchedOutcome};
 use crate::rpc::{CallError, CallOptions, Caller, Resend, RouterRef};
 use crate::service::ServiceError;
@@ -23,8 +25,8 @@ use crate::types::{BootClock, Clock, ErrorCode, Time};
 
 /// After a move, thousands of keys need a read at once. Calls must not have to queue behind all of those.
 const CONCURRENT_READS_MAX: usize = 16;
-/// A read stops counting against that limit after this time, so that stuck keys do not stop the others.
-const SLOW_READ_TIME: Duration = Duration::from_millis(500);
+/// A read stops counting against that limit after this time, and its key's next read queues only behind other slow ones.
+const SLOW_READ_TIME: Duration = Duration::from_millis(100);
 /// Several times the cost of sending an event. A popular key skips replies instead of using up its node.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(200);
 /// The resolution of timers.
@@ -37,15 +39,18 @@ const WAIT_TIMEOUT: Duration = WAIT_TIME.saturating_add(Duration::from_secs(5));
 pub(super) struct ReaderContext {
     caller: Arc<dyn Caller>,
     pub(super) read_timeout: Duration,
-    read_permits: Semaphore,
+    prompt_reads: Semaphore,
+    slow_reads: Semaphore,
     pub(super) routes: RouteMonitor,
 }
 
 impl ReaderContext {
     pub(super) fn new(caller: Arc<dyn Caller>, read_timeout: Duration) -> Self {
         let routes = RouteMonitor::new(Arc::clone(&caller));
+        let prompt_reads = Semaphore::new(CONCURRENT_READS_MAX);
+        let slow_reads = Semaphore::new(CONCURRENT_READS_MAX);
 
-        Self { caller, read_timeout, read_permits: Semaphore::new(CONCURRENT_READS_MAX), routes }
+        Self { caller, read_timeout, prompt_reads, slow_reads, routes }
     }
 
     fn now(&self) -> Time {
@@ -53,10 +58,28 @@ impl ReaderContext {
     }
 }
 
-/// The wait for the end of a round. It is sent once no read is due, and outlasts the reads for new watchers.
+/// The wait for the end of a round. It outlasts the reads that see the same digest.
 struct RoundWait<'a> {
-    digest: KeyDigest,
-    ended: BoxFuture<'a, ()>,
+    digest: Option<KeyDigest>,
+    ended: MaybeDone<BoxFuture<'a, ()>>,
+}
+
+impl RoundWait<'_> {
+    /// For a round in which no read has succeeded yet.
+    fn none() -> Self {
+        Self { digest: None, ended: maybe_done(pending().boxed()) }
+    }
+
+    /// A request that is not polled would keep its place in the link's queue, and stall the calls behind it.
+    async fn continue_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+
+        poll_fn(|context| {
+            let _ = self.ended.poll_unpin(context);
+            work.poll_unpin(context)
+        })
+        .await
+    }
 }
 
 pub(super) struct KeyReader {
@@ -64,11 +87,19 @@ pub(super) struct KeyReader {
     context: Arc<ReaderContext>,
     watchers: Mutex<KeyWatchers>,
     pub(super) has_new_watcher: Notify,
+    /// Whether the last read took `SLOW_READ_TIME`.
+    is_slow: AtomicBool,
 }
 
 impl KeyReader {
     pub(super) fn new(key: Bytes, context: Arc<ReaderContext>) -> Self {
-        Self { key, context, watchers: Mutex::default(), has_new_watcher: Notify::new() }
+        Self {
+            key,
+            context,
+            watchers: Mutex::default(),
+            has_new_watcher: Notify::new(),
+            is_slow: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn watchers(&self) -> MutexGuard<'_, KeyWatchers> {
@@ -84,45 +115,33 @@ impl KeyReader {
     }
 
     async fn read_until_wait_ends(&self) {
-        let mut wait = None;
+        let mut wait = RoundWait::none();
 
         loop {
             let delay = self.watchers().time_to_next_read(self.context.now());
-            if delay == Some(Duration::ZERO) {
-                Box::pin(self.read_next(&mut wait)).await;
-                continue;
-            }
-
-            let ended = OptionFuture::from(wait.as_mut().map(|wait| &mut wait.ended));
-            let retry_is_due = OptionFuture::from(delay.map(sleep));
 
             tokio::select! {
                 biased;
-                Some(()) = ended => return,
-                Some(()) = retry_is_due => {}
+                () = &mut wait.ended => return,
+                () = ready(()), if delay == Some(Duration::ZERO) => Box::pin(self.read_next(&mut wait)).await,
+                Some(()) = OptionFuture::from(delay.map(sleep)) => {}
                 () = self.has_new_watcher.notified() => {}
             }
         }
     }
 
-    async fn read_next<'a>(&'a self, wait: &mut Option<RoundWait<'a>>) {
-        let permit = self.context.read_permits.acquire().await;
-        let Some(read) = self.watchers().start_read(self.context.now()) else { return };
+    async fn read_next<'a>(&'a self, wait: &mut RoundWait<'a>) {
+        let Some((read, response)) = wait.continue_during(self.run_due_read()).await else { return };
 
-        let mut response = pin!(self.request_read(read.request.clone()));
-        let prompt_response = timeout(SLOW_READ_TIME, &mut response).await;
-        drop(permit);
-
-        let response = match prompt_response {
-            Ok(response) => response,
-            Err(_) => response.await,
-        };
+        if let Ok(WatchedOutcome { digest, .. }) = response
+            && wait.digest != Some(digest)
+        {
+            self.watchers().start_round();
+            *wait = RoundWait { digest: Some(digest), ended: maybe_done(self.wait_for_change(digest).boxed()) };
+        }
 
         let event = match response {
-            Ok(WatchedOutcome { digest, outcome }) => {
-                self.observe_digest(digest, wait);
-                SharedEvent::of_outcome(outcome)
-            }
+            Ok(response) => SharedEvent::of_outcome(response.outcome),
             Err(error) => ReplyEvent::Failed(read_failure(error)).into(),
         };
 
@@ -131,17 +150,27 @@ impl KeyReader {
         wakers.into_iter().for_each(Waker::wake);
 
         if pause >= PAUSE_MIN {
-            sleep(pause).await;
+            wait.continue_during(sleep(pause)).await;
         }
     }
 
-    fn observe_digest<'a>(&'a self, digest: KeyDigest, wait: &mut Option<RoundWait<'a>>) {
-        if wait.as_ref().is_some_and(|wait| wait.digest == digest) {
-            return;
-        }
+    /// `None` if its watchers have left meanwhile.
+    async fn run_due_read(&self) -> Option<(StartedRead, Result<WatchedOutcome, CallError>)> {
+        let ReaderContext { prompt_reads, slow_reads, .. } = &*self.context;
+        let permits = if self.is_slow.load(Ordering::Relaxed) { slow_reads } else { prompt_reads };
+        let permit = permits.acquire().await;
 
-        self.watchers().start_round();
-        *wait = Some(RoundWait { digest, ended: self.wait_for_change(digest).boxed() });
+        let read = self.watchers().start_read(self.context.now())?;
+        let mut response = pin!(self.request_read(read.request.clone()));
+
+        let prompt_response = timeout(SLOW_READ_TIME, &mut response).await;
+        self.is_slow.store(prompt_response.is_err(), Ordering::Relaxed);
+        drop(permit);
+
+        match prompt_response {
+            Ok(response) => Some((read, response)),
+            Err(_) => Some((read, response.await)),
+        }
     }
 
     async fn request_read(&self, request: Bytes) -> Result<WatchedOutcome, CallError> {
@@ -166,7 +195,12 @@ impl KeyReader {
 
     async fn request_wait(&self, digest: KeyDigest) -> Result<(), CallError> {
         let request = inspection::encode(&digest)?;
-        self.context.caller.call(self.key.clone(), WAIT_OPERATION, request, WAIT_TIMEOUT).await?;
+        let caller = &*self.context.caller;
+
+        match RouterRef::of(caller) {
+            Some(router) => router.long_poll(self.key.clone(), WAIT_OPERATION, request, WAIT_TIMEOUT).await?,
+            None => caller.call(self.key.clone(), WAIT_OPERATION, request, WAIT_TIMEOUT).await?,
+        };
 
         Ok(())
     }

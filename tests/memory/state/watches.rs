@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use nats_ring::state::{ReplyEvent, ReplyStream, StateClient};
+use nats_ring::testing::Link;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -170,4 +171,43 @@ async fn only_a_read_can_be_watched_and_it_changes_nothing() {
     let event = next_within(&mut watch(&client, json!({"add": 1})).await, SECOND).await;
     assert!(matches!(event, Some(ReplyEvent::Failed(error)) if error.message.contains("declared as a read")));
     assert_eq!(fixture.account(KEY).await.count, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_that_hang_fail_no_call_and_starve_no_other_watcher() {
+    let fixture = Fixture::three_nodes().await;
+    let client = remote_client(&fixture);
+    let mut healthy = watch(&client, json!({})).await;
+    assert_next(&mut healthy, 0).await;
+
+    let _hanging = join_all((0..4).map(|number| watch(&client, json!({"sleep_ms": 60_000 + number})))).await;
+
+    for _ in 0..10 {
+        let expected = ReplyEvent::Reply(fixture.add(KEY).await.to_string().into());
+        assert_eq!(next_within(&mut healthy, SECOND * 13).await, Some(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_with_slow_reads_do_not_delay_the_events_of_others() {
+    let fixture = Fixture::three_nodes().await;
+    let client = remote_client(&fixture);
+    let mut healthy = watch(&client, json!({})).await;
+    assert_next(&mut healthy, 0).await;
+
+    let keys = Vec::from_iter((0..300).map(|number| number.to_string()));
+    let _slow = join_all(keys.iter().map(|key| client.watch(key, "read", r#"{"sleep_ms":600}"#))).await;
+    join_all(keys.iter().map(|key| fixture.add(key))).await;
+
+    assert_next(&mut healthy, fixture.add(KEY).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_learns_that_its_node_has_lost_nats() {
+    let fixture = Fixture::three_nodes().await;
+    let mut replies = watch(&remote_client(&fixture), json!({})).await;
+    assert_next(&mut replies, 0).await;
+
+    fixture.ring.set_link(&fixture.others(KEY)[0], Link::Down);
+    assert!(matches!(next_within(&mut replies, SECOND * 6).await, Some(ReplyEvent::Failed(_))));
 }

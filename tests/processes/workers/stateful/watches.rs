@@ -85,6 +85,10 @@ async fn a_watch_is_rejected_with_its_cause() {
         assert_error(&get(ring.node("w1"), &format!("/v1/watch/{request}")).await, "bad_request", cause);
     }
 
+    // A browser would not try again after the deploy that adds the read.
+    let url = ring.node("w1").url("/v1/watch/new?key=a").await;
+    EventStream::open(&url, &[("last-event-id", "1")]).await.assert_receives("event: failed").await;
+
     for (origin, status) in [("http://shop.test", 200), ("http://other.test", 403)] {
         assert_eq!(watch(&ring, "w1", "key=a", &[("origin", origin)]).await.status, status);
     }
@@ -95,7 +99,7 @@ async fn a_watch_ends_when_its_token_changes() {
     let mut ring = StatefulRing::new().await;
     let file = ring.folder_of("w1").join("tokens.toml");
     let set_token = |secret: &str| {
-        let tokens = format!("[[tokens]]\nname = 'page'\nsecret = '{secret}'\nrole = 'read'");
+        let tokens = format!("tokens = [{{ name = 'page', secret = '{secret}', role = 'read' }}]");
         std::fs::write(&file, tokens).unwrap();
     };
 

@@ -155,7 +155,7 @@ class Bank:
         ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program)
         self.ports = {name: port for name, (port, _) in ports.items()}
         self.port = self.ports["w0"]
-        self.pid = ground.started_pids[-len(ports)]
+        self.supervisor_pid = ground.started_pids[-len(ports)]
         self.worker_ports = [worker_port for _, worker_port in ports.values()]
 
     def reports(self) -> list[Any]:
@@ -242,7 +242,7 @@ def watches() -> None:
 
     with Ground() as ground:
         bank = Bank(ground, "idle")
-        pid = bank.pid
+        pid = int(output("pgrep", "-P", bank.supervisor_pid))
 
         with watching(bank.port, (f"key-{number}" for number in range(10_000))):
             seconds_before = cpu_seconds(pid)

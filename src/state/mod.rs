@@ -120,3 +120,5 @@ pub use watch::event::ReplyEvent;
 #[cfg(feature = "cli")]
 pub(crate) use watch::event::SharedEvent;
 pub use watch::hub::ReplyStream;
+#[cfg(feature = "cli")]
+pub(crate) use watch::wire::aligned_delay;

@@ -6,7 +6,7 @@
 //! the table while it has such requests, and tells each one that is still there after several sweeps that it is *late*.
 //! Only then does the request need a timer for its deadline.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -100,12 +100,15 @@ struct RequestEntry {
 #[derive(Default)]
 struct RequestEntries {
     blocks: HashMap<u64, TokenBlock, RandomState>,
+    /// The blocks in which a request may still become late. Thousands of others can wait for watched keys.
+    swept_blocks: HashSet<u64, RandomState>,
     len: usize,
 }
 
 #[derive(Default)]
 struct TokenBlock {
     entries: Vec<Option<RequestEntry>>,
+    is_swept: bool,
     len: usize,
 }
 
@@ -116,6 +119,11 @@ impl RequestEntries {
         let index = (token % BLOCK_TOKENS) as usize;
         if index > 0 {
             block.entries.reserve_exact(BLOCK_TOKENS as usize - block.entries.len());
+        }
+
+        if entry.sweeps_left > 0 && !block.is_swept {
+            block.is_swept = true;
+            self.swept_blocks.insert(token / BLOCK_TOKENS);
         }
 
         block.entries.resize_with(block.entries.len().max(index + 1), || None);
@@ -141,8 +149,27 @@ impl RequestEntries {
         Some(entry)
     }
 
-    fn values_mut(&mut self) -> impl Iterator<Item = &mut RequestEntry> {
-        self.blocks.values_mut().flat_map(|block| block.entries.iter_mut().flatten())
+    /// Returns the wakers of the requests that become late.
+    fn sweep(&mut self, sweeps: u8) -> Vec<Waker> {
+        let mut wakers = Vec::new();
+
+        self.swept_blocks.retain(|number| {
+            let Some(block) = self.blocks.get_mut(number) else { return false };
+            block.is_swept = false;
+
+            for entry in block.entries.iter_mut().flatten().filter(|entry| entry.sweeps_left > 0) {
+                entry.sweeps_left = entry.sweeps_left.saturating_sub(sweeps);
+
+                match entry.sweeps_left {
+                    0 => wakers.extend(entry.waker.take()),
+                    _ => block.is_swept = true,
+                }
+            }
+
+            block.is_swept
+        });
+
+        wakers
     }
 }
 
@@ -234,17 +261,8 @@ impl PendingRequests {
     /// Counts `sweeps` against every request and wakes those that become late. Returns whether any can still do so.
     fn sweep(&self, sweeps: u8) -> bool {
         let mut table = self.table();
-        let mut wakers = Vec::new();
-        let mut any_left = false;
-
-        for entry in table.entries.values_mut().filter(|entry| entry.sweeps_left > 0) {
-            entry.sweeps_left = entry.sweeps_left.saturating_sub(sweeps);
-
-            match entry.sweeps_left {
-                0 => wakers.extend(entry.waker.take()),
-                _ => any_left = true,
-            }
-        }
+        let wakers = table.entries.sweep(sweeps);
+        let any_left = !table.entries.swept_blocks.is_empty();
 
         if !any_left && table.sweep == SweepState::Running {
             table.sweep = SweepState::Idle;

@@ -19,8 +19,8 @@ use crate::http::protocol::reply_events::{self, KEEP_ALIVE, PREAMBLE};
 use crate::http::protocol::rights::Principal;
 use crate::http::protocol::{ApiError, CountedByHandler, UNCOUNTED_BYTES, WATCH_PREFIX};
 use crate::service::{Service, ServiceError};
-use crate::state::{ReplyEvent, ReplyStream, SharedEvent};
-use crate::types::{AdmissionBudget, BudgetShare, ErrorCode};
+use crate::state::{ReplyEvent, ReplyStream, SharedEvent, aligned_delay};
+use crate::types::{AdmissionBudget, BootClock, BudgetShare, Clock, ErrorCode};
 
 /// Proxies close a silent connection after 30 s or more.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(25);
@@ -120,7 +120,7 @@ impl OpenWatch {
                 shared.encoded.get_or_init(|| encode_within_budget(&shared)).clone()?
             }
             () = self.permit.state.status.shutdown.cancelled() => return None,
-            () = tokio::time::sleep(KEEP_ALIVE_INTERVAL) => KEEP_ALIVE,
+            () = tokio::time::sleep(aligned_delay(BootClock.now(), KEEP_ALIVE_INTERVAL)) => KEEP_ALIVE,
         };
 
         Some((chunk, self))

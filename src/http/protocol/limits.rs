@@ -23,7 +23,7 @@ pub(in crate::http) struct WatchLimit {
 
 #[cfg(feature = "cli")]
 impl WatchLimit {
-    /// About four times the memory of a watch.
+    /// Several times the memory of a watch.
     const MEMORY_BYTES_PER_WATCH: u64 = 96 * 1024;
     /// For other connections, which take half of the descriptors up to 4,096, and for the worker, NATS and files.
     const RESERVED_DESCRIPTORS_MAX: u64 = 8192;

@@ -42,8 +42,6 @@ pub(super) struct Activity {
     is_write_blocked: AtomicBool,
     /// Whether the current response is a stream of server-sent events.
     is_event_stream: AtomicBool,
-    /// Whether that response is `CountedByHandler`.
-    is_counted_by_handler: AtomicBool,
     requests: AtomicUsize,
     writes: AtomicUsize,
     /// Bytes read since hyper began to wait for the current head.
@@ -69,13 +67,13 @@ impl Activity {
         add(&self.requests, 1);
     }
 
-    pub(super) fn record_event_stream(&self, is_counted_by_handler: bool) {
+    pub(super) fn record_event_stream(&self) {
         self.is_event_stream.store(true, Ordering::Relaxed);
-        self.is_counted_by_handler.store(is_counted_by_handler, Ordering::Relaxed);
     }
 
-    pub(super) fn is_counted_by_handler(&self) -> bool {
-        self.is_counted_by_handler.load(Ordering::Relaxed)
+    /// Whether the head of an event stream has been sent. Meaningful after hyper has returned `Pending`.
+    pub(super) fn is_streaming(&self) -> bool {
+        self.is_event_stream.load(Ordering::Relaxed) && !self.is_write_blocked.load(Ordering::Relaxed)
     }
 
     /// Meaningful after hyper has returned `Pending`.

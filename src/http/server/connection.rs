@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, Awaited, HeadSignal, ObservedStream};
 use super::arrival::{ArrivalTime, DatedStream, NoReadAhead};
+use super::detached::DetachedBody;
 use super::error_body_stream::ErrorBodyStream;
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::tls::TlsFiles;
@@ -81,6 +82,18 @@ enum ActiveEnd {
     /// No request is in progress. The connection has been waiting for the next one since this time, or since before it
     /// became active if `None`.
     Silent(Option<Instant>),
+    Detached(DetachedBody),
+}
+
+/// The state of a connection that hyper has returned.
+enum InactiveStream<S> {
+    Idle(IdleStream<S>),
+    /// It has sent the head of a response that is `CountedByHandler`.
+    Detached(S, DetachedBody),
+}
+
+fn write_timeout(budget: &AdmissionBudget) -> Duration {
+    if budget.is_contended() { CONTENDED_WRITE_TIMEOUT } else { WRITE_TIMEOUT }
 }
 
 fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
@@ -153,14 +166,20 @@ impl HttpConnections {
             };
 
             drop(partial_head);
-            let Some(next) = Box::pin(self.serve_active(idle, keep_alive, arrival, slot, buffers)).await else {
-                return;
+            let Some(next) = Box::pin(self.serve_active(idle, keep_alive, arrival)).await else { return };
+            drop(buffers);
+
+            idle = match next {
+                // A spare slot must be free again soon.
+                InactiveStream::Idle(_) if slot.is_spare => return,
+                InactiveStream::Idle(next) => next,
+                InactiveStream::Detached(stream, body) => {
+                    slot.release();
+
+                    let sent = Box::pin(body.send(stream, || write_timeout(&self.budget))).await;
+                    return sent.unwrap_or_else(|error| tracing::debug!(%error, "an event stream ended with an error"));
+                }
             };
-            // A spare slot must be free again soon.
-            if slot.is_spare {
-                return;
-            }
-            idle = next;
         }
     }
 
@@ -236,20 +255,17 @@ impl HttpConnections {
         (method != Method::GET).then(|| WriteLimit::Paused(self.pauses.timer(arrival.get())))
     }
 
-    /// Runs hyper on the connection. Returns the connection if it has become idle, and `None` if it has closed.
+    /// Runs hyper on the connection. Returns `None` if it has closed.
     async fn serve_active<S>(
         &self,
         idle: IdleStream<S>,
         keep_alive: bool,
         arrival: &ArrivalTime,
-        slot: &mut ConnectionSlot,
-        buffers: BudgetPermit,
-    ) -> Option<IdleStream<S>>
+    ) -> Option<InactiveStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let _active = traffic::ACTIVE_CONNECTIONS.count();
-        let mut buffers = Some(buffers);
 
         // Checking a token takes its lock, so each connection gets child tokens to avoid contention.
         let closing = self.closing.child_token();
@@ -261,10 +277,13 @@ impl HttpConnections {
         let app = &app;
         let closing = &closing;
         let observed = &*activity;
+        let detached = &Mutex::new(None);
+        let lock_detached = || detached.lock().unwrap_or_else(PoisonError::into_inner);
 
         let service = service_fn(move |request: Request<Incoming>| {
             observed.record_request();
             async move {
+                let version = request.version();
                 let limit = self.write_limit(request.method(), arrival);
                 let handler = pin!(app.handle(request));
                 let mut response = match limit {
@@ -272,12 +291,16 @@ impl HttpConnections {
                     None => handler.await,
                 };
 
-                if is_event_stream(&response) {
-                    observed.record_event_stream(response.extensions().get::<CountedByHandler>().is_some());
+                if closing.is_cancelled() {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
 
-                if closing.is_cancelled() || observed.is_counted_by_handler() {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                if is_event_stream(&response) {
+                    observed.record_event_stream();
+
+                    if response.extensions().get::<CountedByHandler>().is_some() {
+                        *lock_detached() = Some(DetachedBody::take_from(&mut response, version));
+                    }
                 }
 
                 traffic::record_response(response.status().as_u16());
@@ -306,9 +329,10 @@ impl HttpConnections {
                 return Poll::Ready(ActiveEnd::Closed);
             }
 
-            if observed.is_counted_by_handler() {
-                slot.release();
-                drop(buffers.take());
+            if observed.is_streaming()
+                && let Some(body) = lock_detached().take()
+            {
+                return Poll::Ready(ActiveEnd::Detached(body));
             }
 
             // A task keeps its waker, so registering it once is enough.
@@ -323,18 +347,23 @@ impl HttpConnections {
             watchdog.poll(cx, observed.awaited())
         });
 
-        let ActiveEnd::Silent(since) = end.await else { return None };
-
+        let end = end.await;
         let parts = connection.into_parts();
         let (stream, not_replayed) = parts.io.into_inner().into_inner().into_parts();
-        let deadline = since.map_or(idle.deadline, |since| since + self.head_timeout);
+
+        let deadline = match end {
+            ActiveEnd::Closed => return None,
+            ActiveEnd::Detached(body) => return Some(InactiveStream::Detached(stream, body)),
+            ActiveEnd::Silent(since) => since.map_or(idle.deadline, |since| since + self.head_timeout),
+        };
 
         // A client that trickles a head always has input ready, so the idle wait would never time out.
-        (Instant::now() < deadline).then(|| IdleStream {
-            stream,
-            unread: [parts.read_buf, not_replayed].concat(),
-            deadline,
-        })
+        if Instant::now() >= deadline {
+            return None;
+        }
+
+        let unread = [parts.read_buf, not_replayed].concat();
+        Some(InactiveStream::Idle(IdleStream { stream, unread, deadline }))
     }
 }
 
@@ -372,7 +401,7 @@ impl<'a> ConnectionWatchdog<'a> {
                 }
             }
             Awaited::Reader { .. } => {
-                let limit = if self.budget.is_contended() { CONTENDED_WRITE_TIMEOUT } else { WRITE_TIMEOUT };
+                let limit = write_timeout(self.budget);
                 if !self.has_waited(cx, limit) {
                     return Poll::Pending;
                 }
@@ -445,9 +474,12 @@ async fn reject(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use axum::Router;
+    use axum::extract::Path;
+    use axum::response::IntoResponse;
     use axum::response::sse::{Event, Sse};
     use axum::routing::get;
+    use axum::{Extension, Router};
+    use futures::{FutureExt, StreamExt};
     use tokio::io::{DuplexStream, duplex};
     use tokio::task::JoinHandle;
 
@@ -478,12 +510,45 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(20), server.writable()).await.unwrap().unwrap();
     }
 
+    /// One event per second.
+    async fn detached_events(Path(count): Path<usize>) -> impl IntoResponse {
+        let event = |_| sleep(Duration::from_secs(1)).map(|()| Ok::<_, Infallible>(Event::default().data("12")));
+
+        (Extension(CountedByHandler), Sse::new(futures::stream::iter(0..count).then(event)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_detached_stream_holds_no_buffers_and_is_framed_for_its_request() {
+        for (request, expected) in [
+            ("GET /detached/1 HTTP/1.1\r\n\r\n", "A\r\ndata: 12\n\n\r\n0\r\n\r\n"),
+            ("GET /detached/1 HTTP/1.0\r\n\r\n", "data: 12\n\n"),
+            ("HEAD /detached/1 HTTP/1.1\r\nconnection: close\r\n\r\n", ""),
+        ] {
+            let connections = connections(1 << 20);
+            let (mut client, _serving) = connect(&connections, request).await;
+            assert!(response(&mut client).await.ends_with("\r\n\r\n"));
+            assert_eq!(connections.budget.used_bytes(BudgetShare::Connections), 0);
+
+            let mut body = String::new();
+            client.read_to_string(&mut body).await.unwrap();
+            assert_eq!(body, expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_detached_stream_ends_when_its_client_stops_reading() {
+        let (_client, serving) = connect(&connections(1 << 20), "GET /detached/9999 HTTP/1.1\r\n\r\n").await;
+
+        timeout(Duration::from_secs(400), serving).await.unwrap().unwrap();
+    }
+
     fn connections(budget_bytes: usize) -> Arc<HttpConnections> {
         let events = || Sse::new(futures::stream::pending::<Result<Event, Infallible>>());
         let routes = Router::new()
             .route("/large", get(async || vec![0_u8; 100_000]))
             .route("/slow", get(|| sleep(Duration::from_secs(1))))
             .route("/events", get(move || std::future::ready(events())))
+            .route("/detached/{count}", get(detached_events))
             .fallback(async || "done");
 
         Arc::new(HttpConnections {

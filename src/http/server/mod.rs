@@ -8,6 +8,7 @@
 mod activity;
 mod arrival;
 mod connection;
+mod detached;
 mod error_body_stream;
 mod listener;
 mod slots;

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead};
+use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead, aligned_delay};
 use crate::service::{Grant, Preparation, Request, ServiceError};
 use crate::state::data::partition::KeyEntry;
 use crate::state::executor::{Call, TurnExecutor, UncommittedOutcome, is_rejection};
@@ -100,10 +100,11 @@ pub(in crate::state) fn wait(
         return Err(ServiceError::new(ErrorCode::Overloaded, message));
     };
 
-    let changed = held.next_change_of(key, store.clock.now() + WAIT_TIME);
+    let now = store.clock.now();
+    let changed = held.next_change_of(key, now + WAIT_TIME);
 
     Ok(Some(Box::pin(async move {
-        let _ = timeout(WAIT_TIME, changed.cancelled()).await;
+        let _ = timeout(aligned_delay(now, WAIT_TIME), changed.cancelled()).await;
         drop(permit);
 
         Ok(())

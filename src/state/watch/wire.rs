@@ -1,4 +1,4 @@
-//! The requests of a watching process to a key's owner, in postcard.
+//! The requests of a watching process to a key's owner, in postcard, and their timing.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::service::ServiceError;
+use crate::types::Time;
 
 /// Takes a `WatchedRead`, and returns a `WatchedOutcome`.
 pub(in crate::state) const READ_OPERATION: &str = "$read";
@@ -13,6 +14,13 @@ pub(in crate::state) const READ_OPERATION: &str = "$read";
 pub(in crate::state) const WAIT_OPERATION: &str = "$wait";
 /// A read is repeated at least this often, because new code or the time can change its reply too.
 pub(super) const WAIT_TIME: Duration = Duration::from_secs(30);
+
+/// Shortens the delay so that it ends on a tenth of a second. The timers of idle watches then share their wake-ups.
+pub(crate) fn aligned_delay(now: Time, delay: Duration) -> Duration {
+    const STEP_NANOS: u64 = 100_000_000;
+
+    delay.saturating_sub(Duration::from_nanos((now + delay).as_nanos() % STEP_NANOS))
+}
 
 /// A hash of a key's state and timers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -151,7 +151,7 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 pgo: install ### build target/pgo/nats-ring with profile-guided optimisation; needs llvm-profdata
 	scripts/pgo.sh
 
-bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput retention prepared calls failover memory' ROUNDS=5
+bench-workers: install clients ### benchmark stream consumers and the sidecar; ONLY='throughput batches sqlite idle retention prepared calls failover memory' ROUNDS=5
 	$(BUILD_BASELINES)
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
@@ -205,7 +205,7 @@ sim-sends: ### simulate sends between keys, with exports and imports; SEEDS=0..1
 sim-watches: ### simulate watched reads; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_WATCH_SEEDS={} $(TEST_CARGO) test --locked --test sim watchers_see -- --nocapture
 
-sim-streams: ### simulate stream consumers; SEEDS=0..1000
+sim-streams: ### simulate stream consumers; SEEDS=0..1000, and with batches from 1000000
 	SIM_STREAM_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 
 sim-memory: ### simulate caches that are short of memory, with data directories; SEEDS=0..1000
@@ -287,7 +287,7 @@ build-checks:
 
 # The ranges of seeds are: ordinary, with withdrawals, with slow links, with varied ways to the owner, with unequal
 # memory, and with bursts. Seeds below 501 never read from replicas.
-sim_campaigns = for seeds in $(1); do SIM_SEEDS=$$seeds $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture || exit 1; done
+sim_campaigns = printf '%s\n' $(1) | xargs -I {} env SIM_SEEDS={} $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 
 sim-long: ### run the simulation's seeds of `make release-check`
 	$(call sim_campaigns,601..1001 4000000020..4000000090 5000000030..5000000150)
@@ -301,6 +301,7 @@ sim-short: ### run the simulation's seeds of `make checks`, which include every 
 	$(MAKE) --no-print-directory sim-sends SEEDS=6..126
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
 	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
+	$(MAKE) --no-print-directory sim-streams SEEDS=1000010..1000040
 	SIM_MEMORY_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.

@@ -8,7 +8,7 @@ PYTHON_CLIENT="nats-py==2.16.0 xxhash==4.1.0"
 OPENAPI_CHECKER=schemathesis==4.32.5
 KUBERNETES_CHECKER=kubernetes-validate==1.37.0
 GO_CLIENT="github.com/nats-io/nats.go@v1.55.0 github.com/zeebo/xxh3@v1.1.0"
-JAVASCRIPT_CLIENT="@nats-io/transport-node@3.4.0 @node-rs/xxhash@1.7.8"
+JAVASCRIPT_CLIENT="@nats-io/transport-node@3.4.0 @nats-io/jetstream@3.4.0 @node-rs/xxhash@1.7.8"
 PYTHON_FRAMEWORKS="flask==3.1.3 gunicorn==27.0.1 fastapi==0.168.5 uvicorn==0.58.0"
 EXPRESS="express@5.3.0 @types/express@5.0.6"
 # The generator and the linter need an older compiler than `make lint` runs.

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
 from watchers import connect, encode_call, open_watch, read_event, read_reply, watching
-from workers import ROUNDS, create_stream, spread, wait_for_ring
+from workers import compare, create_stream, wait_for_ring
 
 SECONDS = 2
 # Each key is read three times.
@@ -29,15 +29,6 @@ def post_rate(port: int, path: str, connections: int, keys: int, body: str) -> f
         raise OSError(report)
 
     return number_in(r"Requests/sec:\s+([\d.]+)", report)
-
-
-def compare(name: str, ours: Callable[[], float], baseline: Callable[[], float], digits: int = 0) -> None:
-    """Runs both sides in turns, after one round that warms them up."""
-    rounds = [(ours(), baseline()) for _ in range(ROUNDS + 1)][1:]
-    results, baselines = ([pair[side] for pair in rounds] for side in (0, 1))
-    ratios = [result / base for result, base in rounds]
-
-    print(f"{name}: {spread(results, digits)} beside {spread(baselines, digits)}; ratio {spread(ratios)}", flush=True)
 
 
 def start_sidecars(

@@ -2,20 +2,25 @@
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
+from urllib.request import urlopen
 
-from ground import BARE, PROGRAM, Ground, free_port, number_in, output, wait_for
+from ground import BARE, HERE, PROGRAM, ROOT, Ground, free_port, number_in, output, wait_for
 
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 BACKLOG = 300_000
 # A slower contender is stopped after this long, and rated by the messages that it has handled.
 TURN_SECONDS = 10
+# Its example has one transaction per message.
+RELEASE_WITHOUT_BATCHES = "6eb1994"
 
 
 class Member:
@@ -76,18 +81,34 @@ def spread(values: list[float], digits: int = 2) -> str:
     return f"{median(values):,.{digits}f} ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
 
 
+def compare(name: str, ours: Callable[[], float], baseline: Callable[[], float], digits: int = 0) -> None:
+    """Runs both sides in turns, after one round that warms them up."""
+    rounds = [(ours(), baseline()) for _ in range(ROUNDS + 1)][1:]
+    results, baselines = ([pair[side] for pair in rounds] for side in (0, 1))
+    ratios = [result / base for result, base in rounds]
+
+    print(f"{name}: {spread(results, digits)} beside {spread(baselines, digits)}; ratio {spread(ratios)}", flush=True)
+
+
 def server_cpu_seconds(ground: Ground) -> float:
     pid = output("pgrep", "-f", f"nats-server.*{ground.folder}").strip()
     fields = Path(f"/proc/{pid}/stat").read_text().split()
     return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 
 
+def attach_sidecar(ground: Ground, ring: str, name: str, worker_port: int, *flags: str) -> int:
+    """Returns the sidecar's port."""
+    port = free_port()
+    node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
+    ground.start(PROGRAM, "sidecar", *node, "--worker", f"http://127.0.0.1:{worker_port}", "--consume", "BENCH", *flags)
+
+    return port
+
+
 def start_sidecar(ground: Ground, name: str) -> Member:
     port = free_port()
     worker = Member(ground, BARE, "workers", "worker", port)
-
-    node = ["--nats", ground.nats, "--platform", "sidecar", "--node", name, "--http", f":{free_port()}"]
-    ground.start(PROGRAM, "sidecar", *node, "--worker", f"http://127.0.0.1:{port}", "--consume", "BENCH")
+    attach_sidecar(ground, "sidecar", name, port)
 
     return worker
 
@@ -124,7 +145,9 @@ def print_turns(turns: dict[str, list[Turn]]) -> None:
 
 def compare_with_plain(ground: Ground, contenders: dict[str, list[Member]]) -> None:
     """The contenders take turns on one backlog. The others' JetStream consumers are paused meanwhile."""
-    contenders["plain"] = [Member(ground, BARE, "workers", "plain", ground.nats)]
+    if "plain" not in contenders:
+        contenders["plain"] = [Member(ground, BARE, "workers", "plain", ground.nats)]
+
     assert all(wait_for_count(members, 1000, 60) for members in contenders.values())
     output(BARE, "workers", "pause", ground.nats, "", time.time() + 3600)
 
@@ -150,6 +173,112 @@ def throughput() -> None:
         wait_for_ring(ground, "sidecar", 3)
 
         compare_with_plain(ground, {"ring": start_ring(ground), "state": stateful, "sidecar": sidecars})
+
+
+def start_node_workers(ground: Ground, ring: str, batch: int, *flags: str) -> dict[int, Member]:
+    """Three sidecars with Node.js workers. Returns those by their ports."""
+    workers = {}
+
+    for number in range(3):
+        port = free_port()
+        workers[port] = Member(ground, "node", HERE / "counting_worker.js", port, batch, *flags)
+        attach_sidecar(ground, ring, f"m{number}", port, *flags)
+
+    wait_for_ring(ground, ring, 3)
+    return workers
+
+
+def batches() -> None:
+    with Ground() as ground:
+        create_stream(ground)
+        client = f"NODE_PATH={ROOT}/target/clients/javascript/node_modules"
+
+        contenders = {
+            "batches": list(start_node_workers(ground, "batches", 500).values()),
+            "state": list(start_node_workers(ground, "state", 500, "--state").values()),
+            "plain": [Member(ground, "env", client, "node", HERE / "plain_consumer.cjs", ground.nats)],
+        }
+
+        output(BARE, "workers", "publish", ground.nats, 1000)
+        compare_with_plain(ground, contenders)
+
+
+def connect_publisher(ground: Ground) -> Callable[[int, object], None]:
+    """Returns a function that publishes JSON for a key."""
+    port = int(ground.nats.rpartition(":")[2])
+    connection = ground.enter_context(socket.create_connection(("127.0.0.1", port), timeout=10))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.sendall(b'CONNECT {"verbose":false}\r\n')
+
+    def publish(key: int, body: object) -> None:
+        text = json.dumps(body)
+        connection.sendall(f"PUB bench.k{key} {len(text)}\r\n{text}\r\n".encode())
+
+    return publish
+
+
+def sqlite_rate(ground: Ground, source: str, backlog: int) -> Callable[[], float]:
+    """Starts one sidecar for this version of the example, and returns a function that times one backlog."""
+    create_stream(ground)
+    worker_port = free_port()
+    ground.start("env", f"PORT={worker_port}", f"DATABASE={ground.folder}/totals.db", sys.executable, "-c", source)
+
+    port = attach_sidecar(ground, "ring", "m", worker_port)
+    wait_for_ring(ground, "ring", 1)
+
+    def count() -> float:
+        metrics = urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10).read().decode()
+        return number_in(r"consumer_messages_total (\d+)", metrics)
+
+    def rate() -> float:
+        expected = count() + backlog
+        start = time.time() + 2
+        output(BARE, "workers", "pause", ground.nats, "ring", start)
+
+        publish = connect_publisher(ground)
+        for number in range(backlog):
+            publish(number % 1000, {"amount": 1, "padding": "v" * 72})
+
+        wait_for("the backlog is handled", lambda: count() >= expected)
+        return backlog / (time.time() - start)
+
+    return rate
+
+
+def sqlite() -> None:
+    example = "examples/workers/consumer.py"
+    earlier_source = output("git", "-C", ROOT, "show", f"{RELEASE_WITHOUT_BATCHES}:{example}")
+
+    with Ground() as ours, Ground() as theirs:
+        compare(
+            "messages/s into SQLite, with a transaction per batch and per message",
+            sqlite_rate(ours, (ROOT / example).read_text(), 30_000),
+            sqlite_rate(theirs, earlier_source, 1000),
+        )
+
+
+def idle_micros(ground: Ground, batch: int, *flags: str) -> Callable[[], float]:
+    """Returns a function that measures the median time from a message's publication to its handler."""
+    create_stream(ground)
+    ports = start_node_workers(ground, "ring", batch, *flags)
+
+    def measure() -> float:
+        publish = connect_publisher(ground)
+        for key in range(50):
+            publish(key, {"at": time.monotonic_ns() // 1000})
+            time.sleep(0.023)
+
+        reports = [json.load(urlopen(f"http://127.0.0.1:{port}/delays", timeout=10)) for port in ports]
+        return float(median(delay for report in reports for delay in report))
+
+    return measure
+
+
+def idle() -> None:
+    for flags in ([], ["--state"]):
+        with Ground() as ours, Ground() as theirs:
+            name = " ".join(["µs for one message, with and without batches", *flags])
+            compare(name, idle_micros(ours, 500, *flags), idle_micros(theirs, 0, *flags))
 
 
 def prepared() -> None:
@@ -232,7 +361,7 @@ def memory() -> None:
             print(f"peak resident memory with a backlog of {backlog:,}: {peak_kib / 1024:.1f} MiB")
 
 
-PARTS = {part.__name__: part for part in (throughput, retention, prepared, calls, failover, memory)}
+PARTS = {part.__name__: part for part in (throughput, batches, sqlite, idle, retention, prepared, calls, failover, memory)}
 
 if __name__ == "__main__":
     for part in sys.argv[1:] or PARTS:

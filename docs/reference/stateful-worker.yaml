@@ -48,6 +48,18 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Commit" }
 
+  /messages:
+    post:
+      operationId: messages
+      summary: Handle a batch of messages, if the health response asks for batches
+      requestBody:
+        required: true
+        content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/MessageTurn" } } } }
+      responses:
+        "200":
+          description: One result for each message, in the same order
+          content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/TurnResult" } } } }
+
 components:
   responses:
     Commit:
@@ -62,6 +74,7 @@ components:
         operations: { type: [array, "null"], items: { type: string } }
         reads: { type: [array, "null"], items: { type: string }, description: "These change nothing, and can be watched" }
         internal: { type: [array, "null"], items: { type: string }, description: Only sends reach these }
+        batch: { type: [integer, "null"], description: The largest batch of messages that the worker takes }
         nulls:
           type: string
           enum: [ignore]

@@ -72,6 +72,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/messages": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Handle a batch of messages, if the health response asks for batches */
+        post: operations["messages"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
 }
 export type webhooks = Record<string, never>;
 export interface components {
@@ -82,6 +99,8 @@ export interface components {
             reads?: string[] | null;
             /** @description Only sends reach these */
             internal?: string[] | null;
+            /** @description The largest batch of messages that the worker takes */
+            batch?: number | null;
             /**
              * @description Makes a null in a result the same as an omitted field, as generated types need
              * @enum {string}
@@ -270,6 +289,30 @@ export interface operations {
         };
         responses: {
             200: components["responses"]["Commit"];
+        };
+    };
+    messages: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["MessageTurn"][];
+            };
+        };
+        responses: {
+            /** @description One result for each message, in the same order */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TurnResult"][];
+                };
+            };
         };
     };
 }

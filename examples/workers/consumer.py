@@ -1,4 +1,5 @@
 """Adds the "amount" of each stream message to its key's total in SQLite, exactly once. `total` returns that total.
+Each batch of messages is one transaction.
 
 nats-ring sidecar --worker http://127.0.0.1:9000 --platform billing --node w1 --consume ORDERS -- python3 consumer.py
 """
@@ -10,6 +11,7 @@ import sqlite3
 import threading
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
 from urllib.parse import unquote
 
 INSTANCE = uuid.uuid4().hex  # tells the sidecar when this process has restarted
@@ -31,33 +33,46 @@ database.executescript(SCHEMA)
 lock = threading.Lock()
 
 
+class FencedError(Exception):
+    """Rolls the transaction back."""
+
+
+def apply(messages: list[dict[str, Any]]) -> None:
+    for owner in sorted({(message["partition"], message["epoch"]) for message in messages}):
+        if database.execute(FENCE, owner).rowcount == 0:
+            raise FencedError("the partition has a later owner")
+
+    for message in messages:
+        database.execute(ADD, (message["key"], operator.index(message["body"]["amount"]), message["sequence"]))
+
+
+def total(key: str) -> dict[str, int]:
+    row = database.execute("SELECT total FROM totals WHERE key = ?", (key,)).fetchone()
+    return {"total": row[0] if row else 0}
+
+
 class Handler(BaseHTTPRequestHandler):
     protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
     def do_GET(self) -> None:
-        self.respond(200, {"operations": ["total"], "hooks": ["message"]})
+        self.respond(200, {"operations": ["total"], "hooks": ["message"], "batch": 500})
 
     def do_POST(self) -> None:
-        key, body = unquote(self.headers["Ring-Key"]), self.rfile.read(int(self.headers["Content-Length"]))
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        result: object = None
+
         try:
             with lock, database:  # one transaction, committed before the response
-                status, result = self.apply(key, body) if self.path == "/message" else self.total(key)
-        except sqlite3.OperationalError as error:
-            status, result = 503, str(error)  # not the message's fault, so it is never dead-lettered
+                if self.path == "/call/total":
+                    result = total(unquote(self.headers["Ring-Key"]))
+                else:
+                    apply(json.loads(body))
+        except (sqlite3.OperationalError, FencedError) as error:
+            self.respond(503, str(error))  # no message is at fault, so none is dead-lettered
         except (ValueError, KeyError, TypeError, OverflowError):
-            status, result = 400, "expected JSON with an integer amount"
-        self.respond(status, result)
-
-    def apply(self, key: str, body: bytes) -> tuple[int, object]:
-        partition, epoch, sequence = (int(self.headers[f"Ring-{name}"]) for name in ("Partition", "Epoch", "Sequence"))
-        if database.execute(FENCE, (partition, epoch)).rowcount == 0:
-            return 503, "the partition has a later owner"
-        database.execute(ADD, (key, operator.index(json.loads(body)["amount"]), sequence))
-        return 200, {}
-
-    def total(self, key: str) -> tuple[int, object]:
-        row = database.execute("SELECT total FROM totals WHERE key = ?", (key,)).fetchone()
-        return 200, {"total": row[0] if row else 0}
+            self.respond(400, "expected JSON with an integer amount")  # the sidecar finds the message
+        else:
+            self.respond(200, result)
 
     def respond(self, status: int, result: object) -> None:
         response = json.dumps(result, separators=(",", ":")).encode()

@@ -38,10 +38,11 @@ files '*.py' ':!tests' | MYPYPATH="$clients/python" PYTHONPATH="$PYTHONPATH:$cli
 files '*.js' '*.mjs' '*.cjs' '*.ts' | xargs eslint --config scripts/lint/eslint.config.cjs --max-warnings 0
 tsc=(tsc --allowJs --checkJs --noEmit --strict --skipLibCheck --target es2022)
 # An import resolves only from the folder that has the package.
-cp examples/clients/client.mjs "$clients/javascript"
+cp examples/clients/client.mjs benches/table/plain_consumer.cjs "$clients/javascript"
 cp examples/workers/stateful_express.cjs "$clients/express"
 "${tsc[@]}" --module nodenext --typeRoots "$tools/node_modules/@types" --types node \
-    examples/workers/*.js benches/table/*.js "$clients/javascript/client.mjs" "$clients/express/stateful_express.cjs"
+    examples/workers/*.js benches/table/*.js "$clients"/javascript/{client.mjs,plain_consumer.cjs} \
+    "$clients/express/stateful_express.cjs"
 "${tsc[@]}" --module es2022 --moduleResolution bundler src/http/ui/assets/*.js
 "${tsc[@]}" --module es2022 --moduleResolution bundler --typeRoots "$tools/node_modules/@types" --types node \
     --allowImportingTsExtensions --erasableSyntaxOnly examples/auction/worker.ts examples/auction/public/*.js

@@ -279,7 +279,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .help("POSITION", "Where a new ring starts: oldest, new, a sequence or an RFC 3339 time")
         .described_default("oldest"),
     Setting::new("concurrency", Stream, Sidecar)
-        .help("COUNT", "Maximum number of messages that the worker handles at once")
+        .help("COUNT", "Maximum number of messages, or batches, that the worker handles at once")
         .kind(Number)
         .default("64"),
     Setting::new("max-attempts", Stream, Sidecar)

@@ -12,7 +12,8 @@ const EVIDENCE_TIMEOUTS: u32 = 8;
 
 pub(super) struct CongestionControl {
     timeout: Duration,
-    concurrency: usize,
+    /// Number of permits beyond those for one request.
+    spare: usize,
     /// Number of permits that are taken out of use.
     withheld: usize,
     changed_at: Time,
@@ -22,19 +23,12 @@ pub(super) struct CongestionControl {
 }
 
 impl CongestionControl {
-    pub(super) fn new(timeout: Duration, concurrency: usize) -> Self {
-        Self {
-            timeout,
-            concurrency,
-            withheld: 0,
-            changed_at: Time::ZERO,
-            succeeded_from: Time::ZERO,
-            slow_success_at: None,
-        }
+    pub(super) fn new(timeout: Duration, spare: usize) -> Self {
+        Self { timeout, spare, withheld: 0, changed_at: Time::ZERO, succeeded_from: Time::ZERO, slow_success_at: None }
     }
 
-    /// Returns whether to put a withheld permit back in use.
-    pub(super) fn on_success(&mut self, started_at: Time, now: Time) -> bool {
+    /// Returns how many withheld permits to put back in use, after an attempt that had `permits`.
+    pub(super) fn on_success(&mut self, permits: usize, started_at: Time, now: Time) -> usize {
         let elapsed = now.since(started_at);
         self.succeeded_from = self.succeeded_from.max(started_at);
 
@@ -42,14 +36,21 @@ impl CongestionControl {
             self.slow_success_at = Some(now);
         }
 
-        let may_grow = elapsed < self.timeout / 4 || now.since(self.changed_at) >= self.timeout;
+        let may_grow = self.is_prompt(elapsed) || now.since(self.changed_at) >= self.timeout;
         if self.withheld == 0 || !may_grow {
-            return false;
+            return 0;
         }
 
-        self.withheld -= 1;
+        let returned = permits.min(self.withheld);
+        self.withheld -= returned;
         self.changed_at = now;
-        true
+
+        returned
+    }
+
+    /// Whether a success after this time shows that the handler could take more.
+    pub(super) fn is_prompt(&self, elapsed: Duration) -> bool {
+        elapsed < self.timeout / 4
     }
 
     /// Whether an attempt that has failed ran out of time in a queue.
@@ -65,10 +66,10 @@ impl CongestionControl {
         has_timed_out && is_congested && !was_overtaken
     }
 
-    /// Returns whether to take a permit out of use. One always remains.
-    pub(super) fn withhold(&mut self, now: Time) -> bool {
-        let has_spare = self.withheld + 1 < self.concurrency;
-        self.withheld += usize::from(has_spare);
+    /// Returns whether to take an attempt's permits out of use.
+    pub(super) fn withhold(&mut self, permits: usize, now: Time) -> bool {
+        let has_spare = self.withheld + permits <= self.spare;
+        self.withheld += if has_spare { permits } else { 0 };
         self.changed_at = now;
 
         has_spare
@@ -86,27 +87,24 @@ mod tests {
     #[test]
     fn only_a_timeout_behind_slow_successes_is_excused() {
         let mut control = CongestionControl::new(Duration::from_secs(10), 64);
-        control.on_success(at(0), at(1));
+        control.on_success(1, at(0), at(1));
         assert!(!control.was_queued(at(0), at(10)), "no queue");
 
-        control.on_success(at(0), at(8));
+        control.on_success(1, at(0), at(8));
         assert!(control.was_queued(at(0), at(10)));
         assert!(!control.was_queued(at(5), at(10)), "no timeout");
         assert!(!control.was_queued(at(100), at(110)), "the queue is long gone");
 
-        control.on_success(at(3), at(9));
+        control.on_success(1, at(3), at(9));
         assert!(!control.was_queued(at(0), at(10)), "overtaken");
     }
 
     #[test]
     fn permits_return_with_fast_successes_or_after_a_while() {
-        let mut control = CongestionControl::new(Duration::from_secs(10), 3);
-        assert_eq!([0; 3].map(|_| control.withhold(at(10))), [true, true, false]);
+        let mut control = CongestionControl::new(Duration::from_secs(10), 2);
+        assert_eq!([0; 3].map(|_| control.withhold(1, at(10))), [true, true, false]);
 
         let successes = [(10, 16), (16, 17), (17, 23), (23, 29), (29, 30)];
-        assert_eq!(
-            successes.map(|(start, end)| control.on_success(at(start), at(end))),
-            [false, true, false, true, false]
-        );
+        assert_eq!(successes.map(|(start, end)| control.on_success(1, at(start), at(end))), [0, 1, 0, 1, 0]);
     }
 }

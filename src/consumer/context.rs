@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::batch::size::REQUEST_WEIGHT;
 use super::checkpoint::Checkpoint;
 use super::congestion::CongestionControl;
 use super::error::ConsumerError;
@@ -71,6 +72,7 @@ pub(super) struct ConsumerContext {
     pub(super) bucket: ProgressBucket,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) process: Process,
+    /// An attempt takes as many as its weight.
     pub(super) handler_permits: Semaphore,
     congestion: Mutex<CongestionControl>,
     pub(super) large_pull_permits: Semaphore,
@@ -92,10 +94,11 @@ impl ConsumerContext {
         access: NodeAccess,
     ) -> Self {
         let NodeAccess { ring, client, bucket, clock, process, .. } = access;
+        let permits = settings.concurrency * REQUEST_WEIGHT;
 
         Self {
-            handler_permits: Semaphore::new(settings.concurrency),
-            congestion: Mutex::new(CongestionControl::new(settings.message_timeout, settings.concurrency)),
+            handler_permits: Semaphore::new(permits),
+            congestion: Mutex::new(CongestionControl::new(settings.message_timeout, permits - REQUEST_WEIGHT)),
             large_pull_permits: Semaphore::new(CONCURRENT_LARGE_PULLS),
             letters: settings.dead_letter.as_ref().map(|subject| LetterStore::new(subject, &settings.stream)),
             settings,
@@ -122,18 +125,33 @@ impl ConsumerContext {
         format!("nats-ring stream {arguments} --platform {}", self.ring)
     }
 
+    /// The share of a request that the message's next attempt takes.
+    pub(super) fn weight_of(&self, message: &StreamMessage) -> u32 {
+        match &self.settings.batch_size {
+            Some(size) if !message.needs_own_request => size.weight(self.settings.concurrency) as u32,
+            _ => REQUEST_WEIGHT as u32,
+        }
+    }
+
     /// Releases the permit of an attempt, and adapts the concurrency. Returns whether the attempt has failed only
     /// because the handler is overloaded.
     pub(super) fn end_attempt(&self, permit: SemaphorePermit<'_>, started_at: Time, has_succeeded: bool) -> bool {
         let now = self.clock.now();
         let mut congestion = self.congestion.lock().unwrap_or_else(PoisonError::into_inner);
 
-        if has_succeeded && congestion.on_success(started_at, now) {
-            self.handler_permits.add_permits(1);
+        if has_succeeded {
+            self.handler_permits.add_permits(congestion.on_success(permit.num_permits(), started_at, now));
+        }
+
+        if let Some(size) = &self.settings.batch_size
+            && has_succeeded
+            && congestion.is_prompt(now.since(started_at))
+        {
+            size.record_prompt_success();
         }
 
         let was_queued = !has_succeeded && congestion.was_queued(started_at, now);
-        if was_queued && congestion.withhold(now) {
+        if was_queued && congestion.withhold(permit.num_permits(), now) {
             permit.forget();
         }
 

@@ -10,6 +10,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
+use super::batch::BATCH_FAILED;
 use super::checkpoint::LaneId;
 use super::context::{ConsumerContext, PartitionContext};
 use super::handler::StreamMessage;
@@ -20,10 +21,13 @@ use super::relay::position_store::AlreadyFailed;
 use super::scheduler::{BlockedMessage, MessageFailure};
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
+use crate::types::guard::{self, Guard};
 use crate::types::{Backoff, ErrorCode, lazy_timeout};
 
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// A worker may be unavailable for one key only, which must not hold back the rest of its batch for ever.
+const BATCHED_ATTEMPTS_MAX: u32 = 3;
 const REASON_MAX_CHARS: usize = 200;
 const KEY_MAX_CHARS: usize = 128;
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +64,7 @@ pub(super) async fn handle_until(partition: &PartitionContext, stop: &Cancellati
 async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: LaneId, mut message: StreamMessage) {
     let mut failures = FailureHistory::default();
     loop {
-        let Some(permit) = acquire_turn(partition, stop).await else { return };
+        let Some(permit) = acquire_turn(partition, stop, &message).await else { return };
 
         message.attempt = message.attempt.saturating_add(1);
         let started_at = partition.consumer.clock.now();
@@ -76,26 +80,46 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
             break;
         };
 
+        if !message.needs_own_request && is_batch_failure(&error) && guard::holds(Guard::FailedBatchSplits) {
+            partition.warn("a batch failed; sending its messages one by one", &error.to_string());
+            message.attempt -= 1;
+            message.needs_own_request = true;
+            continue;
+        }
+
         // Boxed, because this future is created and moved for every message.
         if Box::pin(handle_failure(partition, stop, lane, &message, error, &mut failures)).await {
             break;
         }
+
+        let is_suspect = failures.counted > 0 || message.attempt >= BATCHED_ATTEMPTS_MAX;
+        message.needs_own_request |= is_suspect && guard::holds(Guard::FailedBatchSplits);
     }
 
     partition.progress().scheduler.finish(lane);
     partition.advanced.notify_one();
 }
 
+fn is_batch_failure(error: &BoxError) -> bool {
+    error.downcast_ref::<ServiceError>().is_some_and(|error| error.code == BATCH_FAILED)
+}
+
 /// Waits until the node may run another handler and the grant is current. Returns `None` once `stop` is cancelled.
-async fn acquire_turn<'a>(partition: &'a PartitionContext, stop: &CancellationToken) -> Option<SemaphorePermit<'a>> {
+async fn acquire_turn<'a>(
+    partition: &'a PartitionContext,
+    stop: &CancellationToken,
+    message: &StreamMessage,
+) -> Option<SemaphorePermit<'a>> {
     let consumer = &partition.consumer;
-    let free_permit = if partition.grant.is_current() { consumer.handler_permits.try_acquire().ok() } else { None };
+    let weight = consumer.weight_of(message);
+    let free_permit =
+        if partition.grant.is_current() { consumer.handler_permits.try_acquire_many(weight).ok() } else { None };
 
     let permit = match free_permit {
         Some(permit) => permit,
         None => {
             let wait = async {
-                let permit = consumer.handler_permits.acquire().await.ok();
+                let permit = consumer.handler_permits.acquire_many(weight).await.ok();
                 partition.wait_until(Grant::is_current).await;
 
                 permit

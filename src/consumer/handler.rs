@@ -25,6 +25,8 @@ pub struct StreamMessage {
     pub headers: Vec<(String, String)>,
     /// The message's body.
     pub payload: Bytes,
+    /// Keeps it out of batches, after a failure that it may have caused.
+    pub(crate) needs_own_request: bool,
 }
 
 impl StreamMessage {

@@ -30,12 +30,13 @@
 //! - `jetstream` has the requests to the server, and `pull` reads from one JetStream consumer.
 //! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
 //!   calls the handler, with retries, and `congestion` limits those calls. One that keeps failing goes to the dead
-//!   `letters`. Their shared state is in `context`.
+//!   `letters`. Their shared state is in `context`. A sidecar's handler can send several messages in a `batch`.
 //! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions'
 //!   `tasks` from the ring's hooks. `in_memory` starts one in the simulation.
 //! - `monitor` watches the streams and the node's progress, and keeps the `notes` on missed messages and blocked keys
 //!   in the bucket. `operator` has the actions of `nats-ring stream`.
 
+mod batch;
 mod builder;
 mod checkpoint;
 mod congestion;
@@ -62,6 +63,11 @@ mod service;
 mod startup;
 mod tasks;
 
+#[cfg(feature = "cli")]
+pub(crate) use batch::batcher::{BatchItem, BatchOutcome, Batcher, batch_failure};
+#[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
+#[doc(hidden)]
+pub use batch::simulated::SimulatedBatcher;
 pub use builder::Consumer;
 pub(crate) use checkpoint::{LaneId, lane_of};
 pub(crate) use context::NodeAccess;

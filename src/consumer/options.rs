@@ -1,11 +1,13 @@
 //! The settings for consuming a stream, with or without state.
 
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::batch::size::SharedBatchSize;
 use super::error::ConsumerError;
 use super::key::MessageKey;
 use super::layout::{is_subject_pattern, is_token};
@@ -86,6 +88,8 @@ pub struct StreamOptions {
     pub(crate) lag_alert: u64,
     /// Whether the user chose another key hash than the server's, which must then not be replaced.
     pub(crate) keeps_key_hash: bool,
+    /// Set if the handler can batch messages.
+    pub(crate) batch_size: Option<Arc<SharedBatchSize>>,
 }
 
 impl StreamOptions {
@@ -104,6 +108,7 @@ impl StreamOptions {
             dead_letter: None,
             lag_alert: 10_000,
             keeps_key_hash: false,
+            batch_size: None,
         }
     }
 

@@ -112,6 +112,9 @@ pub(super) struct WorkerDescription {
     #[serde(default)]
     pub(super) operations: Vec<String>,
     pub(super) hooks: Vec<WorkerHook>,
+    /// Checked only if the node consumes.
+    #[serde(default)]
+    pub(super) batch: Value,
 }
 
 impl WorkerDescription {

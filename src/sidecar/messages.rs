@@ -4,29 +4,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
+use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Builder;
 use tokio::time::timeout;
 
 use super::body_label::BodyLabel;
 use super::contract::{KEY_HEADER, WorkerHook, escape};
+use super::json::{BATCH_PATH, encode_batch, encode_item};
 use super::response::require_success;
 use super::service::WorkerService;
-use super::suspects::{Evidence, Work, isolation_error};
-use super::worker::not_executed;
-use crate::consumer::{Handler, StreamMessage, StreamOptions};
+use super::suspects::{Evidence, Trial, Work, isolation_error};
+use super::worker::{WorkerInstance, not_executed};
+use crate::consumer::{BatchItem, BatchOutcome, Batcher, Handler, StreamMessage, StreamOptions};
 use crate::service::{BoxError, Grant, ServiceError};
-use crate::types::ErrorCode;
+use crate::types::{BootClock, Clock, ErrorCode};
+
+const JSON_TYPE: &str = "application/json";
 
 pub(crate) struct WorkerHandler {
     service: Arc<WorkerService>,
     message_timeout: Duration,
     has_dead_letter: bool,
+    batcher: Batcher,
 }
 
 impl WorkerHandler {
     /// A call takes up to twice the message timeout, plus one health check.
-    pub(crate) fn new(service: Arc<WorkerService>, options: &StreamOptions) -> Self {
-        Self { service, message_timeout: options.message_timeout, has_dead_letter: options.dead_letter.is_some() }
+    pub(crate) fn new(service: Arc<WorkerService>, options: &mut StreamOptions) -> Self {
+        Self {
+            service,
+            message_timeout: options.message_timeout,
+            has_dead_letter: options.dead_letter.is_some(),
+            batcher: Batcher::attach_to(options),
+        }
     }
 
     fn request(&self, grant: &Grant, message: &StreamMessage) -> Builder {
@@ -40,40 +51,91 @@ impl WorkerHandler {
             .header("ring-attempt", message.attempt)
             .header("ring-headers", Vec::from_iter(headers).join("&"))
     }
-}
 
-#[async_trait]
-impl Handler for WorkerHandler {
-    async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
-        let worker = &self.service.worker;
-        let work = Work::message(message, self.has_dead_letter);
-        let mut trial = self.service.suspects.admit(work, self.message_timeout).await?.ok_or_else(isolation_error)?;
+    async fn exchange(&self, grant: &Grant, request: Builder, body: Bytes) -> Result<(), ServiceError> {
+        let sent = self.service.send_work(grant, request, body, self.message_timeout);
+        let timed_out =
+            |_| ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout));
+        let response = timeout(self.message_timeout, sent).await.map_err(timed_out)??;
 
-        let instance = worker.instance();
+        require_success(response).map(drop)
+    }
+
+    /// Sends a request with one message, and records whether the worker has survived it.
+    async fn send_alone(&self, attempt: MessageAttempt<'_>, request: Builder, body: Bytes) -> Result<(), ServiceError> {
+        let MessageAttempt { grant, instance, mut trial } = attempt;
         instance.check()?;
 
         if !grant.is_current() {
-            return Err(not_executed("this node no longer owns the partition").into());
+            return Err(not_executed("this node no longer owns the partition"));
         }
 
         trial.send_to(Arc::clone(&instance));
-
-        let sent =
-            self.service.send_work(grant, self.request(grant, message), message.payload.clone(), self.message_timeout);
-        let timed_out =
-            |_| Err(ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout)));
-        let result = timeout(self.message_timeout, sent).await.unwrap_or_else(timed_out).and_then(require_success);
+        let result = self.exchange(grant, request, body).await;
 
         match &result {
             Err(error) if error.code != ErrorCode::Unknown.as_str() => trial.end(Evidence::of(Some(error))),
-            Err(error) if !worker.is_alive(&instance).await => {
+            Err(error) if !self.service.worker.is_alive(&instance).await => {
                 trial.end(Evidence::Unanswered);
-                return Err(ServiceError::new(ErrorCode::Unavailable, &error.message).into());
+                return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
             }
             // The worker has survived the message, even if it did not respond.
             _ => trial.end(Evidence::Survived),
         }
 
-        Ok(result.map(drop)?)
+        result
+    }
+
+    async fn send_in_batch(
+        &self,
+        attempt: MessageAttempt<'_>,
+        message: &StreamMessage,
+        patience: Duration,
+    ) -> Result<(), ServiceError> {
+        let grant = attempt.grant;
+        let json = encode_item(grant, message).map_err(ServiceError::internal)?;
+        let needs_own_request = message.needs_own_request || attempt.trial.is_suspect();
+        let item = BatchItem { json: json.clone(), grant: Some(grant.clone()), needs_own_request };
+
+        match self.batcher.submit(item, patience, |items| self.send_batch(grant, items)).await? {
+            BatchOutcome::Finished(_) => Ok(()),
+            BatchOutcome::Alone(_request) => {
+                let request = self.service.worker.post(BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
+                Box::pin(self.send_alone(attempt, request, encode_batch(&[json]))).await
+            }
+        }
+    }
+
+    /// The messages have their traces in their own headers.
+    async fn send_batch(&self, grant: &Grant, items: Vec<Bytes>) -> Result<Vec<Bytes>, ServiceError> {
+        let request = self.service.worker.post_untraced(BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
+        self.exchange(grant, request, encode_batch(&items)).await?;
+
+        Ok(vec![Bytes::new(); items.len()])
+    }
+}
+
+/// An attempt that may be sent to this instance.
+struct MessageAttempt<'a> {
+    grant: &'a Grant,
+    instance: Arc<WorkerInstance>,
+    trial: Trial<'a>,
+}
+
+#[async_trait]
+impl Handler for WorkerHandler {
+    async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+        let send_by = BootClock.now() + self.message_timeout;
+        let work = Work::message(message, self.has_dead_letter);
+        let trial = self.service.suspects.admit(work, self.message_timeout).await?.ok_or_else(isolation_error)?;
+
+        let attempt = MessageAttempt { grant, instance: self.service.worker.instance(), trial };
+        self.batcher.declare(attempt.instance.batch_size);
+
+        if attempt.instance.batch_size > 0 {
+            return Ok(self.send_in_batch(attempt, message, send_by.since(BootClock.now())).await?);
+        }
+
+        Ok(Box::pin(self.send_alone(attempt, self.request(grant, message), message.payload.clone())).await?)
     }
 }

@@ -7,11 +7,12 @@
 //! through `process` and `launcher` if the sidecar started it.
 //!
 //! `stateful` is the alternative for a worker whose state the ring keeps. Both kinds use `suspects` to find the work
-//! that crashes a worker.
+//! that crashes a worker, and `json` to encode messages.
 
 mod body_label;
 mod caller;
 mod contract;
+mod json;
 mod launcher;
 mod messages;
 mod pool;

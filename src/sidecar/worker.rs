@@ -19,6 +19,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited, response_error};
+use super::json::declared_batch_size;
 use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
 use super::rejections::Rejections;
 use crate::rpc::{TRACE_HEADER, current_trace};
@@ -45,6 +46,8 @@ pub(super) struct WorkerInstance {
     id: Vec<u8>,
     pub(super) operations: Vec<&'static str>,
     pub(super) hooks: Vec<WorkerHook>,
+    /// 0 if it takes no batches.
+    pub(super) batch_size: usize,
     /// Whether a request has had a response since the last health check.
     has_responded: AtomicBool,
     /// Whether the last health check found it busy.
@@ -194,11 +197,14 @@ impl Worker {
         let response = self.probe().await.map_err(|error| ProbeError::Down(describe(&error.reason)))?;
         let misconfigured = |reason: &str| ProbeError::Misconfigured(describe(reason));
         let id = instance_id(response.headers()).ok_or_else(|| misconfigured(NO_INSTANCE_HEADER))?.to_vec();
-        let WorkerDescription { operations, hooks } =
+        let WorkerDescription { operations, hooks, batch } =
             WorkerDescription::parse(response.body(), self.consumes).map_err(|reason| misconfigured(&reason))?;
+        let batch_size = if self.consumes { declared_batch_size(&batch) } else { Ok(0) };
+        let batch_size = batch_size.map_err(|reason| misconfigured(&reason))?;
+
         let is_same = id == self.instance().id;
         let operations = operations.into_iter().map(intern).collect();
-        let instance = WorkerInstance { id, operations, hooks, ..WorkerInstance::default() };
+        let instance = WorkerInstance { id, operations, hooks, batch_size, ..WorkerInstance::default() };
 
         self.pool.close_abandoned();
         *self.adopted.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(instance);
@@ -287,8 +293,12 @@ impl Worker {
 
     /// Begins a request within the current trace.
     pub(super) fn post(&self, path: &str) -> Builder {
-        let request = self.url.request(Method::POST, path);
+        let request = self.post_untraced(path);
         current_trace().into_iter().fold(request, |request, trace| request.header(TRACE_HEADER, trace))
+    }
+
+    pub(super) fn post_untraced(&self, path: &str) -> Builder {
+        self.url.request(Method::POST, path)
     }
 
     /// Sends a request to the adopted instance, and returns its response of any status. The caller limits the wait.

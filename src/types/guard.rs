@@ -435,6 +435,14 @@ guards! {
     ///
     /// Without it: a watcher waits for a node that has crashed.
     WatchFollowsOwner = "watch-follows-owner",
+    /// A failed batch finishes none of its messages (`consumer::batch::batcher`).
+    ///
+    /// Without it: the messages of a transaction that was rolled back are lost.
+    FailedBatchRepeats = "failed-batch-repeats",
+    /// A failed batch counts against no message, and each is then sent alone (`consumer::delivery`).
+    ///
+    /// Without it: healthy messages become dead letters with a poisonous one.
+    FailedBatchSplits = "failed-batch-splits",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -75,6 +75,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::rolling_deploy::",
     "processes::workers::sidecar::",
     "processes::workers::stateful::backup::",
+    "processes::workers::stateful::batches::only_the_item_",
     "processes::workers::stateful::contract::a_stream_that_could_",
     "processes::workers::stateful::stream_controls::",
     "processes::workers::stateful::streams::",

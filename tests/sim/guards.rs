@@ -163,6 +163,8 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::WatchAfterCommit, ByWatches),
     (Guard::WatchStartsFresh, ByWatches),
     (Guard::WatchFollowsOwner, ByWatches),
+    (Guard::FailedBatchRepeats, ByStreams),
+    (Guard::FailedBatchSplits, ByStreams),
 ];
 
 /// A seed that fails without the guards and passes with them.

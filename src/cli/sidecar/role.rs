@@ -134,8 +134,8 @@ async fn reject_cache_ring(nats: &Connections, ring: &RingName) -> Result<(), Cl
     Ok(())
 }
 
-fn consumer(options: StreamOptions, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
-    let handler = WorkerHandler::new(Arc::clone(&service), &options);
+fn consumer(mut options: StreamOptions, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
+    let handler = WorkerHandler::new(Arc::clone(&service), &mut options);
     let timeout_margin = options.message_timeout.saturating_add(worker_timeout);
 
     Consumer::with_options(StreamOptions { timeout_margin, ..options }, handler).service(service)

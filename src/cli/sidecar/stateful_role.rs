@@ -35,7 +35,7 @@ pub(super) struct StatefulRole {
 impl StatefulRole {
     /// Joins the ring once the worker is healthy.
     pub(super) async fn start(
-        sidecar: SidecarConfig,
+        mut sidecar: SidecarConfig,
         state: StateSettings,
         worker_command: &[OsString],
         config: &Config,
@@ -46,9 +46,14 @@ impl StatefulRole {
         let nats = startup::connect(config).await?;
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
 
+        // Further messages would only wait for the worker, and keep calls from it.
+        if let Some(stream) = &mut sidecar.consume {
+            stream.concurrency = stream.concurrency.min(sidecar.calls.max_calls);
+        }
+
         let passthrough = sidecar.passthrough.clone();
         let worker =
-            StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, passthrough.clone(), sidecar.consume.as_ref());
+            StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, passthrough.clone(), sidecar.consume.as_mut());
         let worker = Arc::new(worker);
         let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
         let mut supervisor = StatefulSupervisor::new(Arc::clone(&worker), process, sidecar.worker_timeout, config.wait);
@@ -69,11 +74,7 @@ impl StatefulRole {
             ..state
         };
         let (ring, service) = match sidecar.consume {
-            Some(mut stream) => {
-                // Further messages would only wait for the worker, and keep calls from it.
-                stream.concurrency = stream.concurrency.min(sidecar.calls.max_calls);
-                state.start_consuming(worker.clone(), stream, node).await?
-            }
+            Some(stream) => state.start_consuming(worker.clone(), stream, node).await?,
             None => state.start(worker.clone(), node).await?,
         };
 

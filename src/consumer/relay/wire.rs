@@ -106,7 +106,9 @@ pub(super) fn decode_message(start: PieceStart, encoded: &Bytes) -> Result<Strea
     let ((key, subject, headers), body) = postcard::take_from_bytes(encoded)?;
     let PieceStart { sequence, timestamp_nanos, .. } = start;
 
-    Ok(StreamMessage { key, subject, sequence, timestamp_nanos, attempt: 0, headers, payload: encoded.slice_ref(body) })
+    let payload = encoded.slice_ref(body);
+
+    Ok(StreamMessage { key, subject, sequence, timestamp_nanos, headers, payload, ..StreamMessage::default() })
 }
 
 /// An operator's command.

@@ -9,20 +9,19 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::consumer::StreamMessage;
 use crate::sidecar::contract::check_operations;
+use crate::sidecar::json::{push_body, push_field, push_message, without_byte_order_mark};
 use crate::state::{
     OutgoingMessage, RequestedSend, TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update,
 };
 use crate::types::SharedSort;
 
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// Room for the field names, the ID and the timer.
-const REQUEST_OVERHEAD_BYTES: usize = 160;
+/// Room for the field names, the ID, the timer and a message's details.
+const REQUEST_OVERHEAD_BYTES: usize = 320;
 const UNSET_FIELDS_ERROR: &str = "is null, so the worker seems to send its unset fields as null, which would delete \
                                   the state or timer; add \"nulls\": \"ignore\" to its /health, and delete with \
                                   \"clear\"";
@@ -51,6 +50,8 @@ pub(super) struct OfferedOperations {
     pub(super) internal: Vec<String>,
     #[serde(deserialize_with = "null_as_default")]
     pub(super) nulls: Nulls,
+    /// Checked only if the node consumes.
+    pub(super) batch: Value,
     /// Only a worker that keeps its own state has any.
     #[serde(deserialize_with = "null_as_default")]
     hooks: Vec<String>,
@@ -145,43 +146,6 @@ fn seconds_of(delay: Duration) -> f64 {
 /// A delay that was computed from a deadline can be slightly negative.
 fn delay_of(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
-}
-
-fn push_field(json: &mut Vec<u8>, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), serde_json::Error> {
-    serde_json::to_writer(&mut *json, name)?;
-    json.push(b':');
-    serde_json::to_writer(&mut *json, value)?;
-    json.push(b',');
-
-    Ok(())
-}
-
-fn push_message(json: &mut Vec<u8>, message: &StreamMessage) -> Result<(), serde_json::Error> {
-    let mut headers = BTreeMap::<&str, String>::new();
-    for (name, value) in &message.headers {
-        headers.entry(name).and_modify(|values| values.extend([", ", value])).or_insert_with(|| value.clone());
-    }
-
-    push_field(json, "subject", &message.subject)?;
-    push_field(json, "sequence", &message.sequence)?;
-    push_field(json, "timestamp", &message.timestamp_text())?;
-    push_field(json, "headers", &headers)?;
-    push_body(json, &message.payload)
-}
-
-fn push_body(json: &mut Vec<u8>, payload: &[u8]) -> Result<(), serde_json::Error> {
-    if payload.is_empty() {
-        return push_field(json, "body", &());
-    }
-
-    match serde_json::from_slice::<&RawValue>(without_byte_order_mark(payload)) {
-        Ok(body) => push_field(json, "body", body),
-        Err(_) => push_field(json, "body_base64", &BASE64.encode(payload)),
-    }
-}
-
-fn without_byte_order_mark(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)
 }
 
 /// A field that is omitted is `None`, and one that is `null` is `Some`.

@@ -3,6 +3,8 @@
 //! Only a complete 2xx response changes state. Unlike with a worker that keeps its own state, no failure of the
 //! exchange therefore has an unknown outcome.
 
+mod batches;
+
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
@@ -20,11 +22,12 @@ use super::background_window::BackgroundWindow;
 use super::contract::{Nulls, OfferedOperations, TurnResult, encode_request};
 use super::disconnects::{BrokenRequest, COINCIDENCE_TIME, RecentDisconnects};
 use super::response::TurnExchange;
-use crate::consumer::StreamOptions;
+use crate::consumer::{Batcher, StreamOptions};
 use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::sidecar::contract::WorkerUrl;
+use crate::sidecar::json::declared_batch_size;
 use crate::sidecar::pool::{ConnectionPool, ExchangeErrorKind, Reuse};
 use crate::sidecar::response::failure_of;
 use crate::sidecar::suspects::{CrashSuspects, Evidence, Trial, Work, isolation_error};
@@ -81,7 +84,8 @@ pub(crate) struct StatefulWorker {
     pool: ConnectionPool,
     pub(super) limits: CallLimits,
     passthrough: Passthrough,
-    consumes: bool,
+    /// `None` unless the node consumes a stream.
+    batcher: Option<Batcher>,
     has_dead_letter: bool,
     permits: Semaphore,
     operations: RwLock<KnownOperations>,
@@ -106,15 +110,15 @@ impl StatefulWorker {
         url: WorkerUrl,
         limits: CallLimits,
         passthrough: Passthrough,
-        stream: Option<&StreamOptions>,
+        stream: Option<&mut StreamOptions>,
     ) -> Self {
         Self {
             pool: ConnectionPool::new(url.parsed.clone()),
             url,
             limits,
             passthrough,
-            consumes: stream.is_some(),
-            has_dead_letter: stream.is_some_and(|stream| stream.dead_letter.is_some()),
+            has_dead_letter: stream.as_ref().is_some_and(|stream| stream.dead_letter.is_some()),
+            batcher: stream.map(Batcher::attach_to),
             checked_connections: AtomicU64::new(0),
             permits: Semaphore::new(limits.max_calls),
             operations: RwLock::default(),
@@ -212,7 +216,12 @@ impl StatefulWorker {
 
         match response.status() {
             status if status.is_success() => {
-                OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))
+                let offered = OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))?;
+                if self.batcher.is_some() {
+                    declared_batch_size(&offered.batch).map_err(|reason| misconfigured(&reason))?;
+                }
+
+                Ok(offered)
             }
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 Err(misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#))
@@ -226,6 +235,10 @@ impl StatefulWorker {
     }
 
     fn adopt(&self, offered: OfferedOperations, connections: u64) {
+        if let Some(batcher) = &self.batcher {
+            batcher.declare(declared_batch_size(&offered.batch).unwrap_or_default());
+        }
+
         let known = self.known_operations();
         let has_same_lists =
             known.all == offered.operations && known.reads == offered.reads && known.internal == offered.internal;
@@ -243,7 +256,7 @@ impl StatefulWorker {
         tracing::info!(operations = offered.operations.join(", "), "the worker has listed its operations");
 
         // This is no error, because a worker that only consumes runs without its stream during an import.
-        if offered.operations.is_empty() && !self.consumes {
+        if offered.operations.is_empty() && self.batcher.is_none() {
             tracing::warn!(
                 r#"the worker gets no calls or messages: list "operations" in its /health, or add --consume"#
             );
@@ -257,8 +270,7 @@ impl StatefulWorker {
         *self.operations.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
-    /// Waits for up to `patience` while the worker is busy.
-    async fn run_turn(&self, input: &TurnInput, patience: Duration) -> Result<TurnOutput, TurnError> {
+    async fn admit(&self, input: &TurnInput) -> Result<Trial<'_>, TurnError> {
         let trial = self.suspects.admit(self.work_of(input), ISOLATION_WAIT).await.map_err(TurnError::Withheld)?;
         let trial = trial.ok_or_else(|| TurnError::NotStarted(isolation_error()))?;
         self.check_ready(input)?;
@@ -269,15 +281,24 @@ impl StatefulWorker {
             return Err(TurnError::NotStarted(not_executed("the worker is down: its health check fails")));
         }
 
+        Ok(trial)
+    }
+
+    fn record_response(&self, status: StatusCode) {
+        // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
+        if !matches!(status.as_u16(), 429 | 502..=504) {
+            self.has_responded.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits for up to `patience` while the worker is busy.
+    async fn run_turn(&self, input: &TurnInput, patience: Duration) -> Result<TurnOutput, TurnError> {
+        let trial = self.admit(input).await?;
+
         let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
         let permit = self.acquire_permit(patience).await?;
         let response = self.send(input, trial, &path, &body).await?;
         drop(permit);
-
-        // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
-        if !matches!(response.status().as_u16(), 429 | 502..=504) {
-            self.has_responded.store(true, Ordering::Relaxed);
-        }
 
         // A worker that is starting or stopping responds with 503, and its proxy with 502.
         if matches!(response.status().as_u16(), 502 | 503)
@@ -288,6 +309,10 @@ impl StatefulWorker {
         }
 
         self.read_exchange(input, &TurnExchange::new(path, body.len(), response)).await
+    }
+
+    fn describe_timeout(&self) -> String {
+        format!("the worker did not respond within {:?}", self.limits.timeout)
     }
 
     fn work_of(&self, input: &TurnInput) -> Work {
@@ -405,6 +430,7 @@ impl StatefulWorker {
             let error = match self.pool.exchange_work(request, RESPONSE_MAX_BYTES, reuse).await {
                 Ok(response) => {
                     trial.end(Evidence::Survived);
+                    self.record_response(response.status());
                     return Ok(response);
                 }
                 Err(error) if error.kind == ExchangeErrorKind::NotSent => {
@@ -509,6 +535,13 @@ fn deletes_by_null(result: &TurnResult, input: &TurnInput) -> bool {
 impl RawHandler for StatefulWorker {
     async fn run(&self, input: TurnInput) -> Result<TurnOutput, TurnError> {
         let limit = self.limits.timeout.saturating_sub(TIMEOUT_MARGIN);
+
+        if let TurnEvent::Message(message) = &input.event
+            && let Some(batcher) = self.batcher.as_ref().filter(|batcher| batcher.is_enabled())
+        {
+            return self.run_in_batch(batcher, &input, message, limit).await;
+        }
+
         let remaining = match &input.event {
             TurnEvent::Call(request, _) => request.remaining.min(limit),
             TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::Message(_) => limit,
@@ -518,10 +551,8 @@ impl RawHandler for StatefulWorker {
         let background = is_background.then(|| (self.background_window.enter(), BootClock.now()));
 
         // Half of the caller's time is left for the worker.
-        let output = timeout(limit, self.run_turn(&input, remaining / 2)).await.unwrap_or_else(|_| {
-            let reason = format!("the worker did not respond within {:?}", self.limits.timeout);
-            Err(own_failure(&input, &reason))
-        })?;
+        let output = timeout(limit, self.run_turn(&input, remaining / 2)).await;
+        let output = output.map_err(|_| own_failure(&input, &self.describe_timeout()))??;
 
         if let Some((entry, started_at)) = background {
             entry.succeed(BootClock.now().since(started_at));

@@ -86,7 +86,7 @@ impl TurnExchange {
     }
 
     /// The handler's decision to reject the turn. `Err` if the response is a failure instead.
-    fn rejection(&self) -> Result<ServiceError, ServiceError> {
+    pub(super) fn rejection(&self) -> Result<ServiceError, ServiceError> {
         let Self { path, request_bytes, response } = self;
         let status = response.status();
         let mut error = failure_of(response);

@@ -1,7 +1,7 @@
 //! The fault test of stream consumers, which needs the machine to itself.
 //!
 //! Sidecars handle 100,000 numbered messages over 1,000 keys, on three NATS servers. The check sees only the requests
-//! that reach the workers.
+//! that reach the workers, some of which take batches.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -116,6 +116,8 @@ async fn run_faults(is_prepared: bool) {
 
     let workers = futures::future::join_all((0..5).map(|_| FakeWorker::logging_to(log.clone()))).await;
     workers.iter().for_each(|worker| worker.state().message_ms = 100);
+    workers.iter().skip(1).step_by(2).for_each(|worker| worker.state().batch_size = 500);
+
     let start = |index: usize| {
         billing.sidecar(&format!("w{index}"), &workers[index].url, "--consume ORDERS --lease 6s --worker-timeout 20s")
     };

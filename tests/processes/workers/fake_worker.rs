@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::fixture::until;
+use super::fixture::{default_batch_size, until};
 
 #[derive(Debug, Clone)]
 pub struct Received {
@@ -19,6 +21,23 @@ pub struct Received {
 }
 
 impl Received {
+    /// An item of a batch, in the form of a request to `/message`.
+    fn of_item(item: &Value) -> Self {
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let names = ["key", "subject", "sequence", "timestamp", "attempt", "partition", "epoch", "token"];
+        let mut headers = HashMap::from(names.map(|name| (format!("ring-{name}"), text(&item[name]))));
+
+        let pairs = item["headers"].as_object().unwrap().iter().map(|(name, value)| format!("{name}={}", text(value)));
+        headers.insert("ring-headers".to_owned(), Vec::from_iter(pairs).join("&"));
+
+        let body = match item["body_base64"].as_str() {
+            Some(encoded) => String::from_utf8(BASE64.decode(encoded).unwrap()).unwrap(),
+            None => item["body"].to_string(),
+        };
+
+        Self { path: "/message".to_owned(), headers, body }
+    }
+
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap()
     }
@@ -45,6 +64,8 @@ pub struct WorkerState {
     pub counts: HashMap<u64, i64>,
     /// Messages take up to this long.
     pub message_ms: u64,
+    /// 0 for no batches.
+    pub batch_size: usize,
     /// Requests with this body fail.
     rejected_body: Option<&'static str>,
 }
@@ -73,14 +94,17 @@ impl FakeWorker {
     }
 
     pub async fn logging_to(log: RequestLog) -> Self {
-        let state = Arc::<Mutex<WorkerState>>::default();
+        let state = Arc::new(Mutex::new(WorkerState { batch_size: default_batch_size(), ..WorkerState::default() }));
         let shared_state = state.clone();
         let shared_log = log.clone();
 
         let serve = move |uri: Uri, headers: HeaderMap, body: String| async move {
             let headers = headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()));
             let request = Received { path: uri.path().to_owned(), headers: headers.collect(), body };
-            let (delay, response) = respond(&mut shared_state.lock().unwrap(), &request);
+            let (delay, response) = match &*request.path {
+                "/messages" => respond_to_batch(&mut shared_state.lock().unwrap(), &request, &shared_log),
+                _ => respond(&mut shared_state.lock().unwrap(), &request),
+            };
 
             shared_log.lock().unwrap().extend((request.path != "/health").then_some(request));
             tokio::time::sleep(delay).await;
@@ -117,6 +141,25 @@ impl FakeWorker {
     }
 }
 
+/// Logs each item as a message. Like a transaction, a batch that fails logs only its cause.
+fn respond_to_batch(state: &mut WorkerState, request: &Received, log: &RequestLog) -> (Duration, Response) {
+    let messages = Vec::from_iter(request.json().as_array().unwrap().iter().map(Received::of_item));
+    let mut outcome = (Duration::ZERO, Response::default());
+
+    for message in &messages {
+        let (delay, response) = respond(state, message);
+        outcome = (delay.max(outcome.0), response);
+
+        if !outcome.1.status().is_success() {
+            log.lock().unwrap().push(message.clone());
+            return outcome;
+        }
+    }
+
+    log.lock().unwrap().extend(messages);
+    outcome
+}
+
 fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) {
     // This message makes the worker restart.
     state.instance += u32::from(request.body == "fatal");
@@ -129,7 +172,7 @@ fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) 
         Some(Fault::Hang) => return (Duration::from_secs(3600), ().into_response()),
         Some(Fault::NoInstance) => "0".into_response(),
         Some(Fault::Oversized) => (instance, vec![b'1'; 1 << 20]).into_response(),
-        None => (instance, execute(&mut state.counts, request).to_string()).into_response(),
+        None => (instance, execute(state, request).to_string()).into_response(),
     };
 
     let delay_ms =
@@ -138,11 +181,13 @@ fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) 
 }
 
 /// Does not check that it owns the partition, so only the sidecar stands between a restart and a wrong count.
-fn execute(counts: &mut HashMap<u64, i64>, request: &Received) -> Value {
+fn execute(state: &mut WorkerState, request: &Received) -> Value {
+    let counts = &mut state.counts;
     let partition = || request.number("ring-partition");
     match &*request.path {
         "/health" => {
-            return json!({ "operations": ["add"], "hooks": ["own", "release", "snapshot", "restore", "discard", "message"] });
+            let hooks = ["own", "release", "snapshot", "restore", "discard", "message"];
+            return json!({ "operations": ["add"], "hooks": hooks, "batch": state.batch_size });
         }
         "/call/add" => {
             *counts.entry(partition()).or_default() += request.json()["by"].as_i64().unwrap();

@@ -190,3 +190,8 @@ impl WorkerRing {
         }
     }
 }
+
+/// With `BATCH=500`, the fake and scripted workers of all tests take batches.
+pub fn default_batch_size() -> usize {
+    std::env::var("BATCH").map_or(0, |size| size.parse().unwrap())
+}

@@ -3,6 +3,7 @@
 
 mod advice;
 mod any_stream;
+mod batches;
 mod consumer;
 mod consumer_group;
 mod examples;

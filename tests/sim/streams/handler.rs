@@ -1,9 +1,11 @@
 //! The handler of every node, with and without state. It fails as each message's fate says.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use nats_ring::consumer::{Consumer, Handler, MessageKey, StreamMessage, StreamOptions};
+use futures::FutureExt;
+use nats_ring::consumer::{Handler, MessageKey, SimulatedBatcher, StreamMessage, StreamOptions};
 use nats_ring::state::{StateHandler, Stateful, Turn};
 use nats_ring::testing::TestRing;
 use nats_ring::types::Clock;
@@ -15,17 +17,21 @@ use crate::workers::faults::{Fault, RESTARTS};
 use crate::workers::{Storage, Workload};
 
 const SLOW: Duration = Duration::from_millis(150);
+const BATCH_SIZE: usize = 8;
+const CONCURRENT_BATCHES: usize = 8;
 
 #[derive(Clone)]
 pub(super) struct JobHandler {
     pub(super) scenario: StreamScenario,
     clock: Arc<dyn Clock>,
     history: Arc<Mutex<StreamHistory>>,
+    /// That of one node.
+    batcher: Option<Arc<SimulatedBatcher>>,
 }
 
 impl JobHandler {
     pub(super) fn new(scenario: StreamScenario, clock: Arc<dyn Clock>) -> Self {
-        Self { scenario, clock, history: Arc::default() }
+        Self { scenario, clock, history: Arc::default(), batcher: None }
     }
 
     pub(super) fn history(&self) -> MutexGuard<'_, StreamHistory> {
@@ -35,20 +41,54 @@ impl JobHandler {
     async fn start_consumer(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring {
         let key = MessageKey::Tokens(vec![2]);
         let filters = self.scenario.filters().iter().copied();
-        let has_letters = self.scenario.letters.is_some();
+        let mut options = filters.fold(StreamOptions::new(STREAM).message_key(key), StreamOptions::filter);
+        let mut handler = self.clone();
+
+        if self.scenario.letters.is_some() {
+            options = options.dead_letter(LETTER_SUBJECT);
+        }
+
+        if self.scenario.has_batches {
+            options = options.concurrency(CONCURRENT_BATCHES).max_attempts(3);
+            handler.batcher = Some(Arc::new(SimulatedBatcher::attach_to(&mut options, BATCH_SIZE)));
+        }
 
         if self.scenario.is_stateful {
-            let options = filters.fold(StreamOptions::new(STREAM).message_key(key), StreamOptions::filter);
-            let options = if has_letters { options.dead_letter(LETTER_SUBJECT) } else { options };
-            let service = Stateful::new(self.clone()).reads(["read"]).sync(storage == Storage::SyncedLog);
-
+            let service = Stateful::new(handler).reads(["read"]).sync(storage == Storage::SyncedLog);
             return service.consume(options).start_in(ring, name).await.unwrap();
         }
 
-        let consumer = filters.fold(Consumer::new(STREAM, self.clone()).message_key(key), Consumer::filter);
-        let consumer = if has_letters { consumer.dead_letter(LETTER_SUBJECT) } else { consumer };
-
+        let consumer = SimulatedBatcher::consumer(options, handler);
         consumer.message_timeout(MESSAGE_TIMEOUT).start_in(ring, name).await.unwrap()
+    }
+
+    async fn receive(&self, message: &StreamMessage) -> Result<(), ServiceError> {
+        match &self.batcher {
+            Some(batcher) => batcher.send(message, MESSAGE_TIMEOUT / 8, |payloads| self.serve_batch(payloads)).await,
+            None => self.run_transaction(std::slice::from_ref(&message.payload)).await,
+        }
+    }
+
+    /// As for a sidecar, a crash or a hang of the worker is a failed request.
+    async fn serve_batch(&self, payloads: Vec<Bytes>) -> Result<Vec<Bytes>, ServiceError> {
+        let transaction = AssertUnwindSafe(self.run_transaction(&payloads)).catch_unwind();
+
+        match tokio::time::timeout(MESSAGE_TIMEOUT / 2, transaction).await {
+            Ok(Ok(result)) => result.map(|()| payloads),
+            Ok(Err(_)) | Err(_) => Err(ServiceError::internal("no result within the limit")),
+        }
+    }
+
+    async fn run_transaction(&self, payloads: &[Bytes]) -> Result<(), ServiceError> {
+        for payload in payloads {
+            self.run(id_in(payload)).await?;
+        }
+
+        for payload in payloads {
+            self.history().messages[id_in(payload)].succeeded_at.push(self.clock.now());
+        }
+
+        Ok(())
     }
 
     async fn run(&self, id: MessageId) -> Result<(), ServiceError> {
@@ -61,7 +101,6 @@ impl JobHandler {
             Fate::HangsOnce | Fate::Hangs => std::future::pending().await,
         }
 
-        self.history().messages[id].succeeded_at.push(self.clock.now());
         Ok(())
     }
 
@@ -80,7 +119,7 @@ impl JobHandler {
 #[async_trait]
 impl Handler for JobHandler {
     async fn handle(&self, _: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
-        Ok(self.run(id_in(&message.payload)).await?)
+        Ok(self.receive(message).await?)
     }
 }
 
@@ -94,10 +133,9 @@ impl StateHandler for JobHandler {
     }
 
     async fn message(&self, turn: &mut Turn<Self::State>, message: &StreamMessage) -> Result<(), ServiceError> {
-        let id = id_in(&message.payload);
-        turn.state_or_default().push(id);
+        turn.state_or_default().push(id_in(&message.payload));
 
-        self.run(id).await
+        self.receive(message).await
     }
 }
 

@@ -9,6 +9,7 @@ use super::scenario::StreamScenario;
 use crate::workers::{Verdict, ensure};
 
 pub(super) const NONE_IS_LOST: &str = "every message is handled, held as a letter, skipped or reported";
+pub(super) const ONLY_POISON_IS_A_LETTER: &str = "only a failing message becomes a letter";
 
 /// The results of a ring that has no more work.
 pub(super) struct Ledger<'a> {
@@ -48,7 +49,7 @@ impl Ledger<'_> {
         let is_skipped = self.history.skipped_at(message).is_some();
         ensure(is_handled || has_letter || is_skipped || self.is_excused(message), NONE_IS_LOST, details)?;
 
-        ensure(!has_letter || message.fate == Fate::Poison, "only a failing message becomes a letter", details)?;
+        ensure(!has_letter || message.fate == Fate::Poison, ONLY_POISON_IS_A_LETTER, details)?;
 
         let may_repeat = !self.scenario.is_planned || self.scenario.is_stateful;
         ensure(may_repeat || message.succeeded_at.len() <= 1, "planned changes repeat nothing", details)

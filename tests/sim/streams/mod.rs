@@ -24,7 +24,7 @@ use serde_json::json;
 
 use history::{Fate, MessageId, StreamHistory};
 use invariants::Ledger;
-use scenario::{LETTER_STREAM, LETTER_SUBJECT, LetterRetention, STREAM, StreamScenario};
+use scenario::{FIRST_BATCH_SEED, LETTER_STREAM, LETTER_SUBJECT, LetterRetention, STREAM, StreamScenario};
 use world::StreamWorld;
 
 use crate::seeds;
@@ -41,8 +41,12 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(180);
 const RARE_KEYS: u64 = 20;
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
-const CAUGHT: [(Guard, u64, &str); 2] =
-    [(Guard::FetchExceptions, 13, episodes::NO_REREADING), (Guard::LetterHeld, 2, invariants::NONE_IS_LOST)];
+const CAUGHT: [(Guard, u64, &str); 4] = [
+    (Guard::FetchExceptions, 13, episodes::NO_REREADING),
+    (Guard::LetterHeld, 2, invariants::NONE_IS_LOST),
+    (Guard::FailedBatchRepeats, 1000000, invariants::NONE_IS_LOST),
+    (Guard::FailedBatchSplits, 1000000, invariants::ONLY_POISON_IS_A_LETTER),
+];
 
 /// Seeds that once failed, with their faults.
 const REGRESSIONS: [(u64, &str); 8] = [
@@ -101,11 +105,12 @@ async fn run(world: &StreamWorld) -> Verdict {
 async fn publish_through_faults(world: &StreamWorld) -> Verdict {
     let is_over = Cell::new(false);
     let actions = operator::choose_actions(world);
+    let burst = if world.scenario.has_batches { 15 } else { 1 };
 
     let publish = async {
         while !is_over.get() {
-            publish_any(world);
-            world.nodes.wait_up_to(PUBLISH_DELAY_MAX).await;
+            (0..burst).for_each(|_| publish_any(world));
+            world.nodes.wait_up_to(PUBLISH_DELAY_MAX * burst).await;
         }
     };
 
@@ -241,6 +246,11 @@ fn assert_all_pass(seeds: impl IntoIterator<Item = u64>) {
 #[test]
 fn stream_consumers_keep_their_invariants() {
     assert_all_pass(seeds::selected("SIM_STREAM_SEEDS", FEW));
+}
+
+#[test]
+fn batches_keep_the_invariants() {
+    assert_all_pass(FEW.map(|seed| FIRST_BATCH_SEED + seed));
 }
 
 #[test]

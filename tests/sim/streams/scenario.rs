@@ -11,6 +11,8 @@ pub(super) const STREAM: &str = "JOBS";
 pub(super) const LETTER_STREAM: &str = "DEAD";
 pub(super) const LETTER_SUBJECT: &str = "dead.jobs";
 pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// From this seed on, the handler gets batches.
+pub(super) const FIRST_BATCH_SEED: u64 = 1_000_000;
 
 /// The stream of the dead letters, until an operator repairs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +43,7 @@ pub(super) struct StreamScenario {
     pub(super) is_stateful: bool,
     pub(super) storage: Storage,
     pub(super) has_filters: bool,
+    pub(super) has_batches: bool,
     pub(super) letters: Option<LetterRetention>,
     /// Whether nodes only join and drain, and the stream loses nothing.
     pub(super) is_planned: bool,
@@ -65,6 +68,7 @@ impl StreamScenario {
             retention: if is_stateful { "limits" } else { ["limits", "interest", "workqueue"][(seed % 5) as usize] },
             is_stateful,
             storage: if is_stateful { Storage::of_seed(seed) } else { Storage::Memory },
+            has_batches: seed >= FIRST_BATCH_SEED,
             has_filters: rng.hits(0.35),
             letters: rng.hits(0.7).then(|| letters[rng.up_to(4) as usize]),
             is_planned: rng.hits(0.2),

@@ -5,17 +5,22 @@ const { json } = require("node:stream/consumers");
 // Slower than the publisher, so that each fault meets running messages.
 const DELAY_MS = 30;
 
+function handle({ state, body }) {
+  const { count, misplaced } = state ?? { count: 0, misplaced: 0 };
+
+  return { state: { count: count + 1, misplaced: misplaced + Number(body !== count) } };
+}
+
 async function respond(request, response) {
   if (request.method === "GET") {
-    response.end("{}");
+    response.end(JSON.stringify({ batch: Number(process.env.BATCH ?? 0) }));
     return;
   }
 
-  const { state, body } = await json(request);
-  const { count, misplaced } = state ?? { count: 0, misplaced: 0 };
-  const next = { count: count + 1, misplaced: misplaced + Number(body !== count) };
+  const received = await json(request);
+  const result = request.url === "/messages" ? received.map(handle) : handle(received);
 
-  setTimeout(() => response.end(JSON.stringify({ state: next })), DELAY_MS);
+  setTimeout(() => response.end(JSON.stringify(result)), DELAY_MS);
 }
 
 http

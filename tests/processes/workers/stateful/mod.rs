@@ -1,6 +1,7 @@
 //! Sidecars with `--state`, and the examples of stateful workers.
 
 mod backup;
+mod batches;
 mod contract;
 mod examples;
 mod failing_handlers;

@@ -1,7 +1,7 @@
 """A stateful worker whose calls say how it responds.
 
 In the folder CONTROL, the file `down` makes it fail its health checks, and `operations` lists further operations.
-`broken` makes it fail a `peek` without a body.
+`broken` makes it fail a `peek` without a body. The variable BATCH makes it take batches.
 """
 
 import json
@@ -22,35 +22,58 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         extra = (CONTROL / "operations").read_text().split() if (CONTROL / "operations").exists() else []
         offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"], "internal": ["hidden"]}
+        offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
 
         self.respond(503 if (CONTROL / "down").exists() else 200, json.dumps(offered))
 
     def do_POST(self):
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        self.respond(*(self.run_batch(text) if self.path == "/messages" else self.run_turn(text)))
+
+    def run_batch(self, text):
+        turns = json.loads(text)
+        results = []
+
+        for turn in turns:
+            body = turn.get("body")
+            if isinstance(body, dict) and "whole response" in body:
+                return 200, body["whole response"]
+
+            status, result = self.run_turn(json.dumps(turn))
+            if status != 200:
+                return status, result
+
+            results.append(result)
+
+        return 200, f"[{','.join(results)}]"
+
+    def run_turn(self, text):
         turn = json.loads(text)
         body = turn.get("body")
 
         if self.path == "/timer" and turn["state"] == "poison":
             os._exit(1)
         elif self.path == "/call/hidden" or "name" in turn:
-            self.respond(200, json.dumps({"state": {**turn, "trace": self.headers["traceparent"]}}))
+            return 200, json.dumps({"state": {**turn, "trace": self.headers["traceparent"]}})
         elif self.path == "/timer":
-            self.respond(200, json.dumps({"state": (turn["state"] or 0) + 1000}))
+            return 200, json.dumps({"state": (turn["state"] or 0) + 1000})
         elif self.path == "/call/echo":
-            self.respond(200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}')
+            return 200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}'
         elif self.path == "/call/peek" and body is None:
             reply = [turn["state"], *turn.get("headers", {}).values()]
-            self.respond(500 if (CONTROL / "broken").exists() else 200, json.dumps({"reply": reply}))
+            return 500 if (CONTROL / "broken").exists() else 200, json.dumps({"reply": reply})
         elif self.path in ("/call/respond", "/call/peek"):
-            self.respond(body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0)))
+            return body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0))
         elif body == "fail once":
-            self.respond(500 if turn["attempt"] == 1 else 200, json.dumps({"state": 1000}))
+            return 500 if turn["attempt"] == 1 else 200, json.dumps({"state": 1000})
         elif body == "fail" or turn["state"] == "not a number":
-            self.respond(500, "{}")
+            return 500, "{}"
+        elif body == "misspell":
+            return 200, json.dumps({"stat": 1})
         elif body == "announce":
-            self.respond(200, json.dumps({"publish": [{"subject": "seen.x", "body": turn["sequence"]}]}))
+            return 200, json.dumps({"publish": [{"subject": "seen.x", "body": turn["sequence"]}]})
         elif body == "keep the turn":
-            self.respond(200, json.dumps({"state": turn}))
+            return 200, json.dumps({"state": turn})
         elif self.path == "/call/crash" or body == "crash":
             os._exit(1)
         else:
@@ -59,7 +82,7 @@ class Handler(BaseHTTPRequestHandler):
 
             time.sleep(body.get("sleep", 0))
             count = (turn["state"] or 0) + body["by"]
-            self.respond(200, json.dumps({"state": count, "reply": {"count": count}}))
+            return 200, json.dumps({"state": count, "reply": {"count": count}})
 
     def respond(self, status, text):
         self.send_response_only(status)

@@ -13,7 +13,7 @@ use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, MBIT, Proxy};
 use crate::workers::fixture::{LIMIT, settled, shows};
 
-const CONSUME: &str = "--consume ORDERS --message-key token:2";
+pub const CONSUME: &str = "--consume ORDERS --message-key token:2";
 pub const ONE: &str = r#"{"by":1}"#;
 
 pub async fn start_one(ring: &mut StatefulRing, flags: &str) {
@@ -190,7 +190,7 @@ const KEYS: u64 = 1000;
 const UNSYNCED_TIME: Duration = Duration::from_millis(900);
 const ROUNDS_PER_FAULT: u64 = 10;
 
-/// Sidecars with data directories, behind one proxy.
+/// Sidecars with data directories, behind one proxy. Some of their workers take batches.
 struct StreamFaults {
     ring: StatefulRing,
     proxy: Proxy,
@@ -202,7 +202,10 @@ impl StreamFaults {
         for name in names {
             let data_dir = self.ring.folder_of(name).display().to_string();
             let flags = format!("{CONSUME} --nats {} --consistency quorum --data-dir {data_dir}", self.proxy.url());
-            self.ring.spawn(name, &flags, "node ../../tests/processes/workers/apps/ordered_totals.cjs");
+            let batches = if ["w1", "w3"].contains(name) { "BATCH=500" } else { "" };
+            let worker = format!("env {batches} node ../../tests/processes/workers/apps/ordered_totals.cjs");
+
+            self.ring.spawn(name, &flags, &worker);
         }
 
         self.ring.settled().await;

@@ -1,0 +1,108 @@
+//! The JSON that both kinds of worker get for bodies, messages and batches. Does no I/O.
+//!
+//! Each `push_` function appends fields to an object, with a comma after each.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use serde::Serialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::consumer::StreamMessage;
+use crate::service::{Grant, ServiceError};
+
+pub(super) const BATCH_PATH: &str = "/messages";
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Room for everything but the body.
+const ITEM_OVERHEAD_BYTES: usize = 384;
+
+pub(super) fn push_field(
+    json: &mut Vec<u8>,
+    name: &str,
+    value: &(impl Serialize + ?Sized),
+) -> Result<(), serde_json::Error> {
+    serde_json::to_writer(&mut *json, name)?;
+    json.push(b':');
+    serde_json::to_writer(&mut *json, value)?;
+    json.push(b',');
+
+    Ok(())
+}
+
+pub(super) fn push_message(json: &mut Vec<u8>, message: &StreamMessage) -> Result<(), serde_json::Error> {
+    let mut headers = BTreeMap::<&str, String>::new();
+    for (name, value) in &message.headers {
+        headers.entry(name).and_modify(|values| values.extend([", ", value])).or_insert_with(|| value.clone());
+    }
+
+    push_field(json, "subject", &message.subject)?;
+    push_field(json, "sequence", &message.sequence)?;
+    push_field(json, "timestamp", &message.timestamp_text())?;
+    push_field(json, "headers", &headers)?;
+    push_body(json, &message.payload)
+}
+
+pub(super) fn push_body(json: &mut Vec<u8>, payload: &[u8]) -> Result<(), serde_json::Error> {
+    if payload.is_empty() {
+        return push_field(json, "body", &());
+    }
+
+    match serde_json::from_slice::<&RawValue>(without_byte_order_mark(payload)) {
+        Ok(body) => push_field(json, "body", body),
+        Err(_) => push_field(json, "body_base64", &BASE64.encode(payload)),
+    }
+}
+
+pub(super) fn without_byte_order_mark(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)
+}
+
+/// Reads the field `batch` of a health response. 0 stands for no batches.
+pub(super) fn declared_batch_size(field: &Value) -> Result<usize, String> {
+    if field.is_null() {
+        return Ok(0);
+    }
+
+    let size = field.as_u64().and_then(|size| usize::try_from(size).ok());
+    size.ok_or_else(|| {
+        format!(r#""batch" is {:.60}, but must be a number of messages, such as 500"#, field.to_string())
+    })
+}
+
+/// An item of a batch for a worker without `--state`.
+pub(super) fn encode_item(grant: &Grant, message: &StreamMessage) -> Result<Bytes, serde_json::Error> {
+    let mut json = Vec::with_capacity(ITEM_OVERHEAD_BYTES + message.payload.len());
+    json.push(b'{');
+
+    push_field(&mut json, "key", &message.key)?;
+    push_field(&mut json, "attempt", &message.attempt)?;
+    push_field(&mut json, "partition", &grant.partition)?;
+    push_field(&mut json, "epoch", &grant.epoch())?;
+    push_field(&mut json, "token", &format_args!("{}", grant.token))?;
+    push_message(&mut json, message)?;
+
+    json.pop();
+    json.push(b'}');
+
+    Ok(json.into())
+}
+
+pub(super) fn encode_batch(items: &[Bytes]) -> Bytes {
+    [&b"["[..], &items.join(&b","[..]), b"]"].concat().into()
+}
+
+/// Splits a stateful worker's response to a batch of `count` messages.
+pub(super) fn decode_batch(body: &Bytes, count: usize) -> Result<Vec<Bytes>, ServiceError> {
+    let reason = match serde_json::from_slice::<Vec<&RawValue>>(without_byte_order_mark(body)) {
+        Ok(results) if results.len() == count => {
+            return Ok(results.iter().map(|result| body.slice_ref(result.get().as_bytes())).collect());
+        }
+        Ok(results) => format!("it has {} results for {count} messages", results.len()),
+        Err(error) => format!("expected a list with one result per message: {:.100}", error.to_string()),
+    };
+
+    Err(ServiceError::internal(format!("nothing was changed: invalid response to POST {BATCH_PATH}: {reason}")))
+}

@@ -1,0 +1,93 @@
+//! Runs the turn of a stream message as an item of `POST /messages`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Response;
+use tokio::time::timeout;
+
+use super::{RESPONSE_MAX_BYTES, StatefulWorker, own_failure};
+use crate::consumer::{BatchItem, BatchOutcome, Batcher, StreamMessage, batch_failure};
+use crate::rpc::TRACE_HEADER;
+use crate::service::ServiceError;
+use crate::sidecar::json::{BATCH_PATH, decode_batch, encode_batch};
+use crate::sidecar::pool::{ExchangeErrorKind, Reuse};
+use crate::sidecar::stateful::contract::encode_request;
+use crate::sidecar::stateful::response::TurnExchange;
+use crate::sidecar::suspects::Trial;
+use crate::sidecar::worker::not_executed;
+use crate::state::{TurnError, TurnInput, TurnOutput};
+use crate::types::{BootClock, Clock};
+
+impl StatefulWorker {
+    pub(super) async fn run_in_batch(
+        &self,
+        batcher: &Batcher,
+        input: &TurnInput,
+        message: &StreamMessage,
+        limit: Duration,
+    ) -> Result<TurnOutput, TurnError> {
+        let deadline = BootClock.now() + limit;
+        let remaining = || deadline.since(BootClock.now());
+        // The wait for a request comes out of the time for the worker.
+        let patience = limit / 8;
+
+        let trial = self.admit(input).await?;
+        let (_, json) = encode_request(input, &[]).map_err(ServiceError::internal)?;
+        let needs_own_request = message.needs_own_request || trial.is_suspect();
+        let item = BatchItem { json: json.clone(), grant: None, needs_own_request };
+
+        let submitted = batcher.submit(item, patience, |items| self.send_batch(items, patience));
+        let outcome = timeout(remaining(), submitted).await.map_err(|_| batch_failure(&self.describe_timeout()))??;
+
+        let result = match outcome {
+            BatchOutcome::Finished(result) => result,
+            BatchOutcome::Alone(_request) => {
+                let sent = Box::pin(timeout(remaining(), self.send_alone(input, trial, json, patience)));
+                sent.await.map_err(|_| own_failure(input, &self.describe_timeout()))??
+            }
+        };
+
+        self.read_exchange(input, &TurnExchange::new(BATCH_PATH.to_owned(), 0, Response::new(result))).await
+    }
+
+    async fn send_alone(
+        &self,
+        input: &TurnInput,
+        trial: Trial<'_>,
+        item: Bytes,
+        patience: Duration,
+    ) -> Result<Bytes, TurnError> {
+        let body = encode_batch(&[item]);
+        let _permit = self.acquire_permit(patience).await?;
+        let response = self.send(input, trial, BATCH_PATH, &body).await?;
+
+        Ok(results_of(response, &body, 1)?.remove(0))
+    }
+
+    async fn send_batch(&self, items: Vec<Bytes>, patience: Duration) -> Result<Vec<Bytes>, ServiceError> {
+        let body = encode_batch(&items);
+
+        // The messages have their traces in their own headers.
+        let mut request = self.request(BATCH_PATH, &body)?;
+        request.headers_mut().remove(TRACE_HEADER);
+
+        let _permit = self.acquire_permit(patience).await?;
+        let response = match self.pool.exchange_work(request, RESPONSE_MAX_BYTES, Reuse::Allowed).await {
+            Ok(response) => response,
+            Err(error) if error.kind == ExchangeErrorKind::NotSent => return Err(not_executed(&error.reason)),
+            Err(error) => return Err(ServiceError::internal(error.reason)),
+        };
+
+        self.record_response(response.status());
+        results_of(response, &body, items.len())
+    }
+}
+
+fn results_of(response: Response<Bytes>, request: &Bytes, count: usize) -> Result<Vec<Bytes>, ServiceError> {
+    if response.status().is_success() {
+        return decode_batch(response.body(), count);
+    }
+
+    Err(TurnExchange::new(BATCH_PATH.to_owned(), request.len(), response).rejection()?)
+}

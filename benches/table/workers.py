@@ -361,7 +361,9 @@ def memory() -> None:
             print(f"peak resident memory with a backlog of {backlog:,}: {peak_kib / 1024:.1f} MiB")
 
 
-PARTS = {part.__name__: part for part in (throughput, batches, sqlite, idle, retention, prepared, calls, failover, memory)}
+PARTS = {
+    part.__name__: part for part in (throughput, batches, sqlite, idle, retention, prepared, calls, failover, memory)
+}
 
 if __name__ == "__main__":
     for part in sys.argv[1:] or PARTS:

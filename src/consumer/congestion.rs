@@ -9,6 +9,8 @@ use crate::types::Time;
 
 /// A slow success shows a queue for this many timeouts, because the worker also runs the abandoned messages.
 const EVIDENCE_TIMEOUTS: u32 = 8;
+/// A worker may need this many timeouts to work through a batch that has timed out.
+const ABANDONED_BATCH_TIMEOUTS: u32 = 32;
 
 pub(super) struct CongestionControl {
     timeout: Duration,
@@ -20,17 +22,30 @@ pub(super) struct CongestionControl {
     /// The latest start of any attempt that has succeeded.
     succeeded_from: Time,
     slow_success_at: Option<Time>,
+    /// When a batch timed out, unless a later attempt has succeeded.
+    abandoned_batch_at: Option<Time>,
 }
 
 impl CongestionControl {
     pub(super) fn new(timeout: Duration, spare: usize) -> Self {
-        Self { timeout, spare, withheld: 0, changed_at: Time::ZERO, succeeded_from: Time::ZERO, slow_success_at: None }
+        Self {
+            timeout,
+            spare,
+            withheld: 0,
+            changed_at: Time::ZERO,
+            succeeded_from: Time::ZERO,
+            slow_success_at: None,
+            abandoned_batch_at: None,
+        }
     }
 
     /// Returns how many withheld permits to put back in use, after an attempt that had `permits`.
     pub(super) fn on_success(&mut self, permits: usize, started_at: Time, now: Time) -> usize {
         let elapsed = now.since(started_at);
         self.succeeded_from = self.succeeded_from.max(started_at);
+
+        let margin = self.margin();
+        self.abandoned_batch_at.take_if(|time| started_at + margin >= *time);
 
         if elapsed >= self.timeout / 2 {
             self.slow_success_at = Some(now);
@@ -53,17 +68,32 @@ impl CongestionControl {
         elapsed < self.timeout / 4
     }
 
+    pub(super) fn on_batch_failure(&mut self, started_at: Time, now: Time) {
+        if self.has_timed_out(started_at, now) {
+            self.abandoned_batch_at = Some(now);
+        }
+    }
+
+    /// A handler that enforces the limit itself gives up slightly earlier, and attempts that start together can reach
+    /// it in any order.
+    fn margin(&self) -> Duration {
+        self.timeout / 8
+    }
+
+    fn has_timed_out(&self, started_at: Time, now: Time) -> bool {
+        now.since(started_at) >= self.timeout - self.margin()
+    }
+
     /// Whether an attempt that has failed ran out of time in a queue.
     pub(super) fn was_queued(&self, started_at: Time, now: Time) -> bool {
-        // A handler that enforces the limit itself gives up slightly earlier, and attempts that start together can
-        // reach it in any order.
-        let margin = self.timeout / 8;
+        let is_within =
+            |time: Option<Time>, timeouts| time.is_some_and(|time| now.since(time) < self.timeout * timeouts);
 
-        let has_timed_out = now.since(started_at) >= self.timeout - margin;
-        let was_overtaken = self.succeeded_from > started_at + margin;
-        let is_congested = self.slow_success_at.is_some_and(|time| now.since(time) < self.timeout * EVIDENCE_TIMEOUTS);
+        let was_overtaken = self.succeeded_from > started_at + self.margin();
+        let is_congested = is_within(self.slow_success_at, EVIDENCE_TIMEOUTS)
+            || is_within(self.abandoned_batch_at, ABANDONED_BATCH_TIMEOUTS);
 
-        has_timed_out && is_congested && !was_overtaken
+        self.has_timed_out(started_at, now) && is_congested && !was_overtaken
     }
 
     /// Returns whether to take an attempt's permits out of use.
@@ -97,6 +127,19 @@ mod tests {
 
         control.on_success(1, at(3), at(9));
         assert!(!control.was_queued(at(0), at(10)), "overtaken");
+    }
+
+    #[test]
+    fn timeouts_behind_an_abandoned_batch_are_excused_until_a_later_success() {
+        let mut control = CongestionControl::new(Duration::from_secs(10), 64);
+        control.on_batch_failure(at(0), at(1));
+        assert!(!control.was_queued(at(1), at(11)), "the batch did not time out");
+
+        control.on_batch_failure(at(0), at(10));
+        assert!(control.was_queued(at(10), at(20)));
+
+        control.on_success(1, at(10), at(11));
+        assert!(!control.was_queued(at(10), at(20)));
     }
 
     #[test]

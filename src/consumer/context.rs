@@ -133,11 +133,19 @@ impl ConsumerContext {
         }
     }
 
+    pub(super) fn record_batch_failure(&self, started_at: Time) {
+        self.congestion().on_batch_failure(started_at, self.clock.now());
+    }
+
+    fn congestion(&self) -> MutexGuard<'_, CongestionControl> {
+        self.congestion.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Releases the permit of an attempt, and adapts the concurrency. Returns whether the attempt has failed only
     /// because the handler is overloaded.
     pub(super) fn end_attempt(&self, permit: SemaphorePermit<'_>, started_at: Time, has_succeeded: bool) -> bool {
         let now = self.clock.now();
-        let mut congestion = self.congestion.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut congestion = self.congestion();
 
         if has_succeeded {
             self.handler_permits.add_permits(congestion.on_success(permit.num_permits(), started_at, now));

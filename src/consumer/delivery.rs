@@ -66,9 +66,27 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
     loop {
         let Some(permit) = acquire_turn(partition, stop, &message).await else { return };
 
+        // Batches have become much smaller during the wait, so the attempt would queue for a request.
+        if partition.consumer.weight_of(&message) as usize >= 2 * permit.num_permits() {
+            continue;
+        }
+
         message.attempt = message.attempt.saturating_add(1);
         let started_at = partition.consumer.clock.now();
         let mut result = call_handler(partition, &message).await;
+
+        if let Err(error) = &result
+            && is_batch_failure(error)
+            && !message.needs_own_request
+            && guard::holds(Guard::FailedBatchSplits)
+        {
+            partition.warn("a batch failed; sending its messages one by one, and smaller batches", &error.to_string());
+            partition.consumer.record_batch_failure(started_at);
+
+            message.attempt -= 1;
+            message.needs_own_request = true;
+            continue;
+        }
 
         if partition.consumer.end_attempt(permit, started_at, result.is_ok()) {
             let reason = "it timed out behind other messages, so fewer are sent at once; lower --concurrency";
@@ -79,13 +97,6 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
             partition.consumer.handled.fetch_add(1, Ordering::Relaxed);
             break;
         };
-
-        if !message.needs_own_request && is_batch_failure(&error) && guard::holds(Guard::FailedBatchSplits) {
-            partition.warn("a batch failed; sending its messages one by one", &error.to_string());
-            message.attempt -= 1;
-            message.needs_own_request = true;
-            continue;
-        }
 
         // Boxed, because this future is created and moved for every message.
         if Box::pin(handle_failure(partition, stop, lane, &message, error, &mut failures)).await {

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::body_label::BodyLabel;
 use super::contract::{KEY_HEADER, WorkerHook, escape};
 use super::json::{BATCH_PATH, encode_batch, encode_item};
-use super::response::require_success;
+use super::response::{check_batch_route, require_success};
 use super::service::WorkerService;
 use super::suspects::{Evidence, Trial, Work, isolation_error};
 use super::worker::{WorkerInstance, not_executed};
@@ -58,6 +58,10 @@ impl WorkerHandler {
             |_| ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout));
         let response = timeout(self.message_timeout, sent).await.map_err(timed_out)??;
 
+        if self.batcher.is_enabled() {
+            check_batch_route(response.status())?;
+        }
+
         require_success(response).map(drop)
     }
 
@@ -95,7 +99,8 @@ impl WorkerHandler {
         let grant = attempt.grant;
         let json = encode_item(grant, message).map_err(ServiceError::internal)?;
         let needs_own_request = message.needs_own_request || attempt.trial.is_suspect();
-        let item = BatchItem { json: json.clone(), grant: Some(grant.clone()), needs_own_request };
+        let item =
+            BatchItem { sequence: message.sequence, json: json.clone(), grant: Some(grant.clone()), needs_own_request };
 
         match self.batcher.submit(item, patience, |items| self.send_batch(grant, items)).await? {
             BatchOutcome::Finished(_) => Ok(()),

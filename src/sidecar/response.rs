@@ -85,6 +85,18 @@ pub(super) fn failure_of(response: &Response<Bytes>) -> ServiceError {
     error
 }
 
+/// A worker that asks for batches and lacks their route must not turn its whole backlog into dead letters.
+pub(super) fn check_batch_route(status: StatusCode) -> Result<(), ServiceError> {
+    if !matches!(status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) {
+        return Ok(());
+    }
+
+    let status = status.as_u16();
+    let message = format!(r#"the worker responded with {status} to POST /messages: add that route, or remove "batch""#);
+
+    Err(ServiceError::new(ErrorCode::Unavailable, message))
+}
+
 /// A caller would take `not_found` as a fact about its key, and `bad_request` as its own fault.
 pub(super) fn missing_route(error: ServiceError) -> ServiceError {
     ServiceError::new(ErrorCode::Internal, error.message + ", which has no POST route for this path")

@@ -71,6 +71,7 @@ const CHECKS: &[&str] = &[
     "processes::release_flush::",
     "processes::reservations::",
     "processes::sqlite_stores::",
+    "processes::workers::batches::a_message_that_restarts_",
     "processes::workers::consumer::",
     "processes::workers::rolling_deploy::",
     "processes::workers::sidecar::",

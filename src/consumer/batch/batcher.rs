@@ -1,6 +1,7 @@
 //! Collects the messages that wait for a request. The first one *leads* its batch: its attempt sends the request, and
 //! passes the outcome to the others. No timer is involved. Start at `Batcher::submit`.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -15,7 +16,10 @@ use crate::service::{Grant, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, lazy_timeout, spawn_boxed};
 
+const FAILED_SEQUENCES_MAX: usize = 16 * 1024;
+
 pub(crate) struct BatchItem {
+    pub(crate) sequence: u64,
     pub(crate) json: Bytes,
     /// If set, the item is sent only while this is current.
     pub(crate) grant: Option<Grant>,
@@ -45,15 +49,15 @@ struct OpenBatch {
 
 /// Records a failure, unless the request ends otherwise. A timeout can cancel its leader.
 struct SentBatch<'a> {
-    size: &'a SharedBatchSize,
-    messages: usize,
+    batcher: &'a Batcher,
+    members: &'a [BatchMember],
     has_failed: bool,
 }
 
 impl Drop for SentBatch<'_> {
     fn drop(&mut self) {
         if self.has_failed {
-            self.size.lock().record_failure(self.messages);
+            self.batcher.record_failure(self.members);
         }
     }
 }
@@ -71,6 +75,9 @@ pub(crate) struct Batcher {
     size: Arc<SharedBatchSize>,
     requests: Semaphore,
     newest: Mutex<Weak<Mutex<OpenBatch>>>,
+    /// The messages of the latest failed batches. A crash of the worker can take the node's partitions away, and with
+    /// them what their attempts know.
+    failed_sequences: Mutex<BTreeSet<u64>>,
 }
 
 impl Batcher {
@@ -79,7 +86,7 @@ impl Batcher {
         let size = Arc::clone(options.batch_size.insert(Arc::default()));
         let requests = Semaphore::new(options.concurrency.min(Semaphore::MAX_PERMITS));
 
-        Self { size, requests, newest: Mutex::default() }
+        Self { size, requests, newest: Mutex::default(), failed_sequences: Mutex::default() }
     }
 
     /// Sets the largest batch that the worker takes, or 0.
@@ -106,7 +113,9 @@ impl Batcher {
     {
         self.size.lock().record_item(item.json.len());
 
-        if item.needs_own_request || item.json.len() >= BATCH_MAX_BYTES {
+        let has_failed =
+            lock(&self.failed_sequences).contains(&item.sequence) && guard::holds(Guard::FailedBatchSplits);
+        if has_failed || item.needs_own_request || item.json.len() >= BATCH_MAX_BYTES {
             return Box::pin(self.acquire_request(patience)).await.map(BatchOutcome::Alone);
         }
 
@@ -182,13 +191,14 @@ impl Batcher {
             return;
         }
 
-        let mut sent = SentBatch { size: &self.size, messages: members.len(), has_failed: true };
+        let mut sent = SentBatch { batcher: self, members: &members, has_failed: true };
         let response = send(members.iter().map(|member| member.item.json.clone()).collect()).await;
         sent.has_failed = response.as_ref().is_err_and(|error| !error.is_retryable());
+        drop(sent);
 
         let results = match response {
             Ok(results) => results,
-            Err(error) if !sent.has_failed => return fail_all(members, &error),
+            Err(error) if error.is_retryable() => return fail_all(members, &error),
             Err(_) if !guard::holds(Guard::FailedBatchRepeats) => vec![Bytes::new(); members.len()],
             Err(error) => return fail_all(members, &batch_failure(&error.message)),
         };
@@ -196,6 +206,17 @@ impl Batcher {
         for (member, result) in members.into_iter().zip(results) {
             let _ = member.outcome.send(Ok(result));
         }
+    }
+
+    fn record_failure(&self, members: &[BatchMember]) {
+        self.size.lock().record_failure(members.len());
+
+        let mut sequences = lock(&self.failed_sequences);
+        while sequences.len() + members.len() > FAILED_SEQUENCES_MAX {
+            sequences.pop_first();
+        }
+
+        sequences.extend(members.iter().map(|member| member.item.sequence));
     }
 
     async fn acquire_request(&self, patience: Duration) -> Result<SemaphorePermit<'_>, ServiceError> {

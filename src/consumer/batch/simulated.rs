@@ -36,7 +36,12 @@ impl SimulatedBatcher {
         F: Future<Output = Result<Vec<Bytes>, ServiceError>>,
     {
         let json = message.payload.clone();
-        let item = BatchItem { json: json.clone(), grant: None, needs_own_request: message.needs_own_request };
+        let item = BatchItem {
+            sequence: message.sequence,
+            json: json.clone(),
+            grant: None,
+            needs_own_request: message.needs_own_request,
+        };
 
         match self.0.submit(item, patience, &worker).await? {
             BatchOutcome::Finished(_) => Ok(()),

@@ -1,7 +1,7 @@
 //! Adapts the size of batches. Does no I/O.
 //!
-//! A failed batch halves the limit, and prompt successes raise it. A worker that is too slow for its declared size, or
-//! a stream with many poisonous messages, thus gets smaller batches instead of failing all of them.
+//! The limit starts low. Prompt successes raise it, and a failed batch halves it. A worker that is too slow for its
+//! declared size, or a stream with many poisonous messages, thus gets smaller batches instead of failing all of them.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -27,10 +27,12 @@ pub(super) struct BatchSize {
 #[cfg(feature = "cli")]
 impl BatchSize {
     pub(super) fn declare(&mut self, messages: usize) {
+        const FIRST_LIMIT: usize = 32;
+
         let declared = messages.min(REQUEST_WEIGHT);
 
         if declared != self.declared {
-            *self = Self { declared, limit: declared, ..Self::default() };
+            *self = Self { declared, limit: declared.min(FIRST_LIMIT), ..Self::default() };
         }
     }
 
@@ -86,7 +88,7 @@ mod tests {
         assert_eq!(attempts(2), 2);
 
         size.lock().declare(100);
-        assert_eq!([attempts(2), attempts(1024), attempts(5000)], [200, 2048, 5000]);
+        assert_eq!([attempts(2), attempts(1024), attempts(5000)], [64, 2048, 5000]);
 
         size.lock().record_failure(2);
         size.lock().declare(100);

@@ -48,8 +48,8 @@ impl DetachedBody {
                 },
             };
 
-            let Some(Ok(frame)) = frame else { break };
-            let data = frame.into_data().unwrap_or_default();
+            let Some(frame) = frame else { break };
+            let data = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
 
             // An empty chunk marks the end.
             if !data.is_empty() {

@@ -25,7 +25,8 @@ use crate::types::{BootClock, Clock, ErrorCode, Time};
 
 /// After a move, thousands of keys need a read at once. Calls must not have to queue behind all of those.
 const CONCURRENT_READS_MAX: usize = 16;
-/// A read stops counting against that limit after this time, and its key's next read queues only behind other slow ones.
+/// A read stops counting against that limit after this time, and its key's next read queues only behind other slow
+/// ones.
 const SLOW_READ_TIME: Duration = Duration::from_millis(100);
 /// Several times the cost of sending an event. A popular key skips replies instead of using up its node.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(200);

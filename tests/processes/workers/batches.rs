@@ -88,10 +88,14 @@ async fn poison_in_every_batch_counts_only_against_itself() {
 }
 
 #[tokio::test]
-async fn after_503_messages_stay_in_batches_for_three_attempts() {
+async fn after_503_or_a_missing_route_messages_stay_in_batches_for_three_attempts() {
+    tokio::join!(assert_retried_after(503), assert_retried_after(404));
+}
+
+async fn assert_retried_after(status: u16) {
     let server = NatsServer::start();
     let (billing, worker) = start(&server, 500).await;
-    worker.state().faults.insert("/message", Fault::Status(503));
+    worker.state().faults.insert("/message", Fault::Status(status));
     billing.publish_numbers(50, 0..1).await;
 
     let node = billing.sidecar("w1", &worker.url, &format!("{FLAGS} --max-attempts 1"));
@@ -104,4 +108,19 @@ async fn after_503_messages_stay_in_batches_for_three_attempts() {
     shows(&node, "/metrics", "consumer_messages_total 50\n").await;
     assert!(largest_at(2) > Some(1));
     assert_eq!(largest_at(4), Some(1));
+}
+
+#[tokio::test]
+async fn a_message_that_restarts_the_worker_is_in_only_one_batch() {
+    let server = NatsServer::start();
+    let (billing, worker) = start(&server, 500).await;
+    billing.publish_numbers(10, 0..1).await;
+    billing.publish("orders.bad", "fatal").await;
+    billing.publish_numbers(20, 1..2).await;
+
+    let node = billing.sidecar("w1", &worker.url, &format!("{FLAGS} --max-attempts 1"));
+    shows(&node, "/metrics", "consumer_dead_letters_total 1\n").await;
+
+    let fatal = batches(&worker).into_iter().filter(|batch| batch.iter().any(|item| item["key"] == "orders.bad"));
+    assert_eq!(Vec::from_iter(fatal.map(|batch| batch.len() > 1)), [true, false, false, false]);
 }

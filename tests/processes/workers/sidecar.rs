@@ -356,7 +356,13 @@ async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
         (dead.cached_info().state.messages, dead.get_raw_message(1).await.unwrap().payload),
         (1, "fatal".into())
     );
-    assert_eq!(worker.state().instance, 3);
+
+    // The crash of a batch counts against no message.
+    let was_batched = worker
+        .received("/messages")
+        .iter()
+        .any(|batch| batch.body.contains("orders.bad") && batch.json()[1].is_object());
+    assert_eq!(worker.state().instance, 3 + u32::from(was_batched));
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use crate::rpc::TRACE_HEADER;
 use crate::service::ServiceError;
 use crate::sidecar::json::{BATCH_PATH, decode_batch, encode_batch};
 use crate::sidecar::pool::{ExchangeErrorKind, Reuse};
+use crate::sidecar::response::check_batch_route;
 use crate::sidecar::stateful::contract::encode_request;
 use crate::sidecar::stateful::response::TurnExchange;
 use crate::sidecar::suspects::Trial;
@@ -30,14 +31,14 @@ impl StatefulWorker {
         let deadline = BootClock.now() + limit;
         let remaining = || deadline.since(BootClock.now());
         // The wait for a request comes out of the time for the worker.
-        let patience = limit / 8;
+        let patience = limit / 4;
 
         let trial = self.admit(input).await?;
         let (_, json) = encode_request(input, &[]).map_err(ServiceError::internal)?;
         let needs_own_request = message.needs_own_request || trial.is_suspect();
-        let item = BatchItem { json: json.clone(), grant: None, needs_own_request };
+        let item = BatchItem { sequence: message.sequence, json: json.clone(), grant: None, needs_own_request };
 
-        let submitted = batcher.submit(item, patience, |items| self.send_batch(items, patience));
+        let submitted = batcher.submit(item, patience, |items| self.send_batch(input, items, patience));
         let outcome = timeout(remaining(), submitted).await.map_err(|_| batch_failure(&self.describe_timeout()))??;
 
         let result = match outcome {
@@ -65,7 +66,12 @@ impl StatefulWorker {
         Ok(results_of(response, &body, 1)?.remove(0))
     }
 
-    async fn send_batch(&self, items: Vec<Bytes>, patience: Duration) -> Result<Vec<Bytes>, ServiceError> {
+    async fn send_batch(
+        &self,
+        leader: &TurnInput,
+        items: Vec<Bytes>,
+        patience: Duration,
+    ) -> Result<Vec<Bytes>, ServiceError> {
         let body = encode_batch(&items);
 
         // The messages have their traces in their own headers.
@@ -73,6 +79,8 @@ impl StatefulWorker {
         request.headers_mut().remove(TRACE_HEADER);
 
         let _permit = self.acquire_permit(patience).await?;
+        self.check_ready(leader).map_err(|_| not_executed("the worker is down or behind"))?;
+
         let response = match self.pool.exchange_work(request, RESPONSE_MAX_BYTES, Reuse::Allowed).await {
             Ok(response) => response,
             Err(error) if error.kind == ExchangeErrorKind::NotSent => return Err(not_executed(&error.reason)),
@@ -89,5 +97,6 @@ fn results_of(response: Response<Bytes>, request: &Bytes, count: usize) -> Resul
         return decode_batch(response.body(), count);
     }
 
+    check_batch_route(response.status())?;
     Err(TurnExchange::new(BATCH_PATH.to_owned(), request.len(), response).rejection()?)
 }

@@ -7,9 +7,10 @@ type Call<State, Body = unknown> = Schemas["CallTurn"] & { state: State | null; 
 type Sent<State, Body> = Call<State, Body> & { from: string };
 export type Result<State> = Schemas["TurnResult"] & { state?: State };
 
+type Phase = "open" | "closing" | "closed";
 export type Bid = { bidder: string; amount: number };
 /** The highest bid comes first. Only its money is reserved. */
-export type Lot = { title: string; seller: string; closesAt: number; phase: "open" | "closing" | "closed"; bids: Bid[] };
+export type Lot = { title: string; seller: string; closesAt: number; phase: Phase; bids: Bid[] };
 export type Account = { free: number; reserved: number; won: number; notice: string };
 
 const NEW_ACCOUNT: Account = { free: 1000, reserved: 0, won: 0, notice: "" };
@@ -68,10 +69,12 @@ function offer({ state: lot, from: bidder, body: amount }: Sent<Lot, number>): R
 function timer({ state: lot, name }: Schemas["TimerTurn"] & { state: Lot }): Result<Lot> {
   if (name === "remind") return { state: { ...lot, phase: "closing" } };
 
+  const closed: Lot = { ...lot, phase: "closed" };
   const [winner] = lot.bids;
-  const send = winner ? [{ key: winner.bidder, operation: "pay", body: { to: lot.seller, amount: winner.amount } }] : [];
+  if (!winner) return { state: closed };
 
-  return { state: { ...lot, phase: "closed" }, send };
+  const payment = { key: winner.bidder, operation: "pay", body: { to: lot.seller, amount: winner.amount } };
+  return { state: closed, send: [payment] };
 }
 
 function view({ state }: Call<Lot>): Result<never> {

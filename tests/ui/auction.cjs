@@ -74,7 +74,8 @@ test("two pages bid through a drain and a crash, and no money is lost", async (t
   const ownerOf = async (key) => nodes[names.indexOf((await nodes[0].json(`/owner?key=${key}`)).owner)];
 
   const headers = { Authorization: `Basic ${btoa(`carol:${PASSWORD}`)}`, "X-User": "alice" };
-  const asCarol = (path, body) => fetch(url + path, { headers, ...(body && { method: "POST", body: JSON.stringify(body) }) });
+  const asCarol = (path, body) =>
+    fetch(url + path, { headers, ...(body && { method: "POST", body: JSON.stringify(body) }) });
 
   await t.test("nginx exposes only calls and watches, and sets the user", async () => {
     for (const path of ["/v1/state/bidder:alice", "/v1/watch/..%2Fstate", "/metrics", "/ui"]) {

@@ -185,8 +185,8 @@ fn every_example_says_its_command_and_is_listed_on_its_page() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let files = std::fs::read_dir(root.join("examples")).unwrap().map(|entry| entry.unwrap().path());
 
-    // `tests/processes/workers` and `client_snippets` run the examples in these folders.
-    let files = files.filter(|path| !path.ends_with("workers") && !path.ends_with("clients"));
+    // `tests/processes/workers`, `client_snippets` and `tests/ui` run the examples in these folders.
+    let files = files.filter(|path| !["workers", "clients", "auction"].iter().any(|name| path.ends_with(name)));
     let names: BTreeSet<String> = files.map(|path| path.file_stem().unwrap().to_str().unwrap().to_owned()).collect();
     let here = [
         "cache_http",

@@ -49,7 +49,7 @@ impl JobHandler {
         }
 
         if self.scenario.has_batches {
-            options = options.concurrency(CONCURRENT_BATCHES).max_attempts(3);
+            options = options.concurrency(CONCURRENT_BATCHES);
             handler.batcher = Some(Arc::new(SimulatedBatcher::attach_to(&mut options, BATCH_SIZE)));
         }
 

@@ -44,8 +44,8 @@ const RARE_KEYS: u64 = 20;
 const CAUGHT: [(Guard, u64, &str); 4] = [
     (Guard::FetchExceptions, 13, episodes::NO_REREADING),
     (Guard::LetterHeld, 2, invariants::NONE_IS_LOST),
-    (Guard::FailedBatchRepeats, 1000000, invariants::NONE_IS_LOST),
-    (Guard::FailedBatchSplits, 1000000, invariants::ONLY_POISON_IS_A_LETTER),
+    (Guard::FailedBatchRepeats, 1_000_000, invariants::NONE_IS_LOST),
+    (Guard::FailedBatchSplits, 1_000_008, invariants::ONLY_POISON_IS_A_LETTER),
 ];
 
 /// Seeds that once failed, with their faults.

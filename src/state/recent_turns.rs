@@ -136,8 +136,7 @@ impl RecentTurns {
             turn.error_code = error_code;
         }
 
-        // The newest may yet be discarded.
-        if turns.len() > TURNS_PER_KEY + 1 {
+        if turns.len() > TURNS_PER_KEY {
             turns.pop_front();
         }
     }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use super::connection::Connection;
@@ -18,6 +19,13 @@ pub(crate) struct PublishAck {
     /// Whether `sequence` is that of an earlier message with the same ID.
     #[serde(default, rename = "duplicate")]
     pub(crate) is_duplicate: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiError {
+    err_code: Option<u64>,
+    description: String,
 }
 
 /// Access to one JetStream domain.
@@ -50,9 +58,17 @@ impl StreamClient {
     }
 
     /// Calls an endpoint such as `STREAM.INFO.ORDERS`. A null `request` is sent as an empty payload.
-    pub(crate) async fn call(&self, endpoint: &str, request: Value) -> Result<Value, JetStreamError> {
+    pub(crate) async fn query<T: DeserializeOwned>(&self, endpoint: &str, request: Value) -> Result<T, JetStreamError> {
+        let subject = format!("{}.{endpoint}", self.api_prefix);
         let payload = if request.is_null() { Bytes::new() } else { request.to_string().into() };
-        self.request(&format!("{}.{endpoint}", self.api_prefix), &[], payload).await
+
+        let response = self.request(&subject, &[], payload).await?;
+        T::deserialize(&response).map_err(|error| unparsable(&subject, &error))
+    }
+
+    /// Like `query`, where only success matters.
+    pub(crate) async fn call(&self, endpoint: &str, request: Value) -> Result<(), JetStreamError> {
+        self.query::<IgnoredAny>(endpoint, request).await.map(drop)
     }
 
     /// Publishes a message, and waits until a stream has acknowledged it. Malformed headers are left out.
@@ -74,12 +90,11 @@ impl StreamClient {
     ) -> Result<Value, JetStreamError> {
         let response = self.transport.request(subject, headers, payload).await?;
 
-        let body: Value = serde_json::from_slice(&response)
-            .map_err(|error| format!("cannot parse the response on {subject}: {error}"))?;
+        let body: Value = serde_json::from_slice(&response).map_err(|error| unparsable(subject, &error))?;
         let Some(error) = body.get("error") else { return Ok(body) };
 
-        let description = format!("{subject}: {}", error["description"].as_str().unwrap_or_default());
-        Err(JetStreamError { code: error["err_code"].as_u64(), silence: None, description })
+        let ApiError { err_code, description } = ApiError::deserialize(error).unwrap_or_default();
+        Err(JetStreamError { code: err_code, silence: None, description: format!("{subject}: {description}") })
     }
 
     /// Opens an inbox that buffers at most `capacity` responses.
@@ -99,4 +114,8 @@ impl StreamClient {
             self.transport.ack(subjects).await;
         }
     }
+}
+
+fn unparsable(subject: &str, error: &serde_json::Error) -> JetStreamError {
+    format!("cannot parse the response on {subject}: {error}").into()
 }

@@ -74,7 +74,7 @@ pub(crate) use context::NodeAccess;
 pub use error::ConsumerError;
 pub use handler::{Handler, StreamMessage};
 pub(crate) use jetstream::fitness::{Severity, StreamRole, flaws_of};
-pub(crate) use jetstream::stream::StreamInfo;
+pub(crate) use jetstream::stream::{StreamInfo, streams_storing};
 pub use key::MessageKey;
 pub(crate) use layout::{is_literal_token, is_subject_pattern};
 #[cfg(feature = "cli")]

@@ -15,6 +15,7 @@ use super::context::ConsumerContext;
 use super::handler::StreamMessage;
 use super::jetstream::consumers::CONSUMER_NOT_FOUND;
 use super::jetstream::names::AckSubject;
+use super::jetstream::responses::ConsumerInfo;
 use super::jetstream::stream::StreamInfo;
 use crate::connect::{PullInbox, Pulled, StreamDelivery};
 
@@ -112,16 +113,16 @@ impl<'a> Puller<'a> {
     /// `created` is the server's description of the new consumer.
     pub(super) fn new(
         consumer: &'a ConsumerContext,
-        created: &Value,
+        created: &ConsumerInfo,
         inbox: PullInbox,
         batch: u64,
         known_through: u64,
     ) -> Self {
-        let max_batch = created["config"]["max_batch"].as_u64().filter(|limit| *limit > 0);
+        let max_batch = created.config.max_batch.get();
 
         Self {
             consumer,
-            address: format!("{}.{}", consumer.settings.stream, created["name"].as_str().unwrap_or_default()),
+            address: format!("{}.{}", consumer.settings.stream, created.name),
             inbox,
             batch: batch.min(max_batch.unwrap_or(u64::MAX)),
             pull: None,
@@ -132,8 +133,8 @@ impl<'a> Puller<'a> {
             failed_checks: 0,
             known_through,
             shortfall: None,
-            last_sequence: created["delivered"]["stream_seq"].as_u64().unwrap_or_default(),
-            unread: created["num_pending"].as_u64().unwrap_or_default(),
+            last_sequence: created.delivered.stream_seq,
+            unread: created.num_pending,
             problem: None,
             check_at: Instant::now() + PULL_TIMEOUT,
             pulled: Vec::new(),
@@ -259,13 +260,14 @@ impl<'a> Puller<'a> {
 
     /// Gives up the current pull, and returns the consumer's state once all of its deliveries have arrived. `None` if
     /// the server did not respond. Fails if the consumer is gone, or deliveries were lost.
-    pub(super) async fn check(&mut self) -> Result<Option<Value>, String> {
+    pub(super) async fn check(&mut self) -> Result<Option<ConsumerInfo>, String> {
         if self.pull.is_some() {
             let reason = format!("no response to a pull request to {}; check this user's permissions", self.address);
             self.problem.get_or_insert(reason);
         }
 
-        let response = self.consumer.client.call(&format!("CONSUMER.INFO.{}", self.address), Value::Null).await;
+        let endpoint = format!("CONSUMER.INFO.{}", self.address);
+        let response = self.consumer.client.query::<ConsumerInfo>(&endpoint, Value::Null).await;
         match &response {
             Ok(info) => {
                 self.failed_checks = 0;
@@ -286,8 +288,8 @@ impl<'a> Puller<'a> {
     }
 
     /// The deliveries take another connection than `info`.
-    async fn catch_up_with(&mut self, info: &Value) -> Result<(), String> {
-        let delivered = info["delivered"]["consumer_seq"].as_u64().unwrap_or_default();
+    async fn catch_up_with(&mut self, info: &ConsumerInfo) -> Result<(), String> {
+        let delivered = info.delivered.consumer_seq;
 
         while self.received < delivered {
             let response = tokio::time::timeout(self.timeout(), self.inbox.responses.next()).await;
@@ -295,7 +297,7 @@ impl<'a> Puller<'a> {
         }
 
         if self.received == delivered {
-            self.set_unread(info["num_pending"].as_u64().unwrap_or_default());
+            self.set_unread(info.num_pending);
         }
 
         Ok(())
@@ -309,8 +311,7 @@ impl<'a> Puller<'a> {
         self.shortfall = None;
 
         // The count can also drop because the server corrects it.
-        let last = stream.state("last_seq");
-        let last_removed = if stream.state("num_deleted") > 0 { last } else { stream.removed_through() };
+        let last_removed = if stream.state.num_deleted > 0 { stream.state.last_seq } else { stream.removed_through() };
         if last_removed > after {
             let missed = format!("about {count} of the sequences {} to {last_removed}", after + 1);
             self.consumer.report_missed(count, format!("{missed} were removed unread, {}", stream.removal_causes()));

@@ -4,14 +4,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::data::rows::OutgoingMessage;
 use super::publisher::MessageSink;
 use super::store::StateStore;
 use super::subjects::matches_pattern;
 use crate::connect::{JetStreamError, StreamClient};
-use crate::consumer::{Severity, StreamInfo, StreamRole, flaws_of};
+use crate::consumer::{Severity, StreamInfo, StreamRole, flaws_of, streams_storing};
 use crate::types::Backoff;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
@@ -64,12 +64,11 @@ impl JetStreamSink {
         let mut unfit = Vec::new();
 
         for pattern in &self.patterns {
-            let listing = self.client.call("STREAM.NAMES", json!({ "subject": pattern })).await?;
-            let names = listing["streams"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let names = streams_storing(&self.client, pattern).await?;
 
-            for name in Vec::from_iter(names.take(STREAMS_MAX)) {
-                let info = self.client.call(&format!("STREAM.INFO.{name}"), Value::Null).await?;
-                unfit.extend(UnfitStream::of(&StreamInfo::new(name, info)));
+            for name in names.iter().take(STREAMS_MAX) {
+                let stream = StreamInfo::query(&self.client, name, Value::Null).await?;
+                unfit.extend(UnfitStream::of(&stream));
             }
         }
 

@@ -91,7 +91,12 @@ pub(super) fn jetstream_context(client: &Client, domain: Option<&str>, timeout: 
 
 /// Whether a response is from JetStream itself, and not from a server that cannot reach it.
 pub(super) fn is_account_info(response: &[u8]) -> bool {
-    serde_json::from_slice::<serde_json::Value>(response).is_ok_and(|info| info["error"].is_null())
+    #[derive(serde::Deserialize)]
+    struct Response {
+        error: Option<serde::de::IgnoredAny>,
+    }
+
+    matches!(serde_json::from_slice(response), Ok(Response { error: None }))
 }
 
 /// Waits for JetStream by requesting the account statistics, the cheapest request that needs it to work.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::responses::{ConsumerConfig, ConsumerInfo, Page, WithJson};
 use super::stream::shell_word;
 use crate::connect::{JetStreamError, StreamClient};
 
@@ -26,21 +27,22 @@ pub(in crate::consumer) struct ConsumerApi<'a> {
 }
 
 impl ConsumerApi<'_> {
-    async fn call(self, action: &str, name: &str, request: Value) -> Result<Value, JetStreamError> {
-        self.client.call(&format!("CONSUMER.{action}.{}.{name}", self.stream), request).await
+    fn endpoint(self, action: &str, name: &str) -> String {
+        format!("CONSUMER.{action}.{}.{name}", self.stream)
     }
 
-    async fn write(self, action: &str, config: &Value) -> Result<Value, JetStreamError> {
+    async fn write(self, action: &str, config: &Value) -> Result<ConsumerInfo, JetStreamError> {
+        let endpoint = self.endpoint("CREATE", config["name"].as_str().unwrap_or_default());
         let request = json!({ "stream_name": self.stream, "action": action, "config": config });
-        self.call("CREATE", config["name"].as_str().unwrap_or_default(), request).await
+        self.client.query(&endpoint, request).await
     }
 
-    pub(in crate::consumer) async fn info(self, name: &str) -> Result<Value, JetStreamError> {
-        self.call("INFO", name, Value::Null).await
+    pub(in crate::consumer) async fn info(self, name: &str) -> Result<ConsumerInfo, JetStreamError> {
+        self.client.query(&self.endpoint("INFO", name), Value::Null).await
     }
 
     /// Creates a consumer that never redelivers, and returns its state.
-    pub(in crate::consumer) async fn create(self, mut config: Value) -> Result<Value, JetStreamError> {
+    pub(in crate::consumer) async fn create(self, mut config: Value) -> Result<ConsumerInfo, JetStreamError> {
         if config["ack_policy"] != "none" {
             config["ack_wait"] = ACK_WAIT_NANOS.into();
             config["max_ack_pending"] = MAX_ACK_PENDING.into();
@@ -63,7 +65,7 @@ impl ConsumerApi<'_> {
     }
 
     /// Like `create`, for a name that only this node uses.
-    pub(in crate::consumer) async fn create_own(self, config: Value) -> Result<Value, JetStreamError> {
+    pub(in crate::consumer) async fn create_own(self, config: Value) -> Result<ConsumerInfo, JetStreamError> {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
         let created = self.create(config).await;
 
@@ -75,29 +77,29 @@ impl ConsumerApi<'_> {
         created
     }
 
-    pub(in crate::consumer) async fn update(self, config: &Value) -> Result<(), JetStreamError> {
-        self.write("update", config).await.map(drop)
+    pub(in crate::consumer) async fn update(self, config: &WithJson<ConsumerConfig>) -> Result<(), JetStreamError> {
+        self.write("update", config.json()).await.map(drop)
     }
 
     /// Also succeeds if the consumer does not exist.
     pub(in crate::consumer) async fn delete(self, name: &str) -> Result<(), JetStreamError> {
-        match self.call("DELETE", name, Value::Null).await {
+        match self.client.call(&self.endpoint("DELETE", name), Value::Null).await {
             Err(error) if error.code != Some(CONSUMER_NOT_FOUND) => Err(error),
             _ => Ok(()),
         }
     }
 
     /// The state of each consumer. One may be missing if others are deleted meanwhile.
-    pub(in crate::consumer) async fn list(self) -> Result<Vec<Value>, JetStreamError> {
+    pub(in crate::consumer) async fn list(self) -> Result<Vec<ConsumerInfo>, JetStreamError> {
         let endpoint = format!("CONSUMER.LIST.{}", self.stream);
         let mut consumers = Vec::new();
 
         loop {
-            let response = self.client.call(&endpoint, json!({ "offset": consumers.len() })).await?;
-            let page = response["consumers"].as_array().map_or(&[][..], Vec::as_slice);
-            consumers.extend_from_slice(page);
+            let page: Page<ConsumerInfo> = self.client.query(&endpoint, json!({ "offset": consumers.len() })).await?;
+            let is_empty = page.items.is_empty();
+            consumers.extend(page.items);
 
-            if page.is_empty() || Some(consumers.len() as u64) >= response["total"].as_u64() {
+            if is_empty || consumers.len() >= page.total {
                 return Ok(consumers);
             }
         }
@@ -110,15 +112,15 @@ impl ConsumerApi<'_> {
         let mut offset = 0;
 
         loop {
-            let response = self.client.call(&endpoint, json!({ "offset": offset })).await?;
-            let page = Vec::from_iter(response["consumers"].as_array().into_iter().flatten().filter_map(Value::as_str));
-            if names.last().is_some_and(|last| page.first().is_none_or(|first| *first > last.as_str())) {
+            let Page::<String> { items: page, total } =
+                self.client.query(&endpoint, json!({ "offset": offset })).await?;
+            if names.last().is_some_and(|last| page.first().is_none_or(|first| first > last)) {
                 return Err("the list of consumers changed while it was read".to_owned().into());
             }
 
-            names.extend(page.iter().map(|name| (*name).to_owned()));
+            names.extend(page.iter().cloned());
 
-            if (offset + page.len()) as u64 >= response["total"].as_u64().unwrap_or_default() || page.is_empty() {
+            if offset + page.len() >= total || page.is_empty() {
                 return Ok(names);
             }
 
@@ -131,33 +133,30 @@ impl ConsumerApi<'_> {
 ///
 /// A server that learns of both at once applies the deletion before the creation. In between, no consumer wants the
 /// backlog, so the server drops it.
-pub(in crate::consumer) fn reason_to_keep_predecessor(info: &Value) -> Option<String> {
-    let replicas = info["cluster"]["replicas"].as_array()?;
-    let has_consumer = |replica: &&Value| replica["current"] == true && replica["offline"] != true;
-    let server = &replicas.iter().find(|replica| !has_consumer(replica))?["name"];
+pub(in crate::consumer) fn reason_to_keep_predecessor(info: &ConsumerInfo) -> Option<String> {
+    let lagging = info.replicas()?.iter().find(|replica| !replica.current || replica.offline)?;
+    let server = json!(lagging.name);
 
     Some(format!("the stream keeps handled messages until NATS server {server} has caught up or is removed"))
 }
 
 /// Says that somebody has paused the consumer with this state, if so.
-pub(in crate::consumer) fn describe_pause(info: &Value) -> Option<String> {
-    let names = [&info["stream_name"], &info["name"]].map(|name| shell_word(name.as_str().unwrap_or_default()));
-    let command = format!("nats consumer resume {}", names.join(" "));
-
-    (info["paused"] == true).then(|| format!("the ring's JetStream consumer is paused; run: {command}"))
+pub(in crate::consumer) fn describe_pause(info: &ConsumerInfo) -> Option<String> {
+    let command = format!("nats consumer resume {} {}", shell_word(&info.stream_name), shell_word(&info.name));
+    info.paused.then(|| format!("the ring's JetStream consumer is paused; run: {command}"))
 }
 
 /// Records in a consumer's configuration that the ring will acknowledge nothing after `sequence`.
-pub(in crate::consumer) fn set_stopped_at(config: &mut Value, sequence: u64) {
-    config["metadata"][STOPPED_AT_KEY] = sequence.to_string().into();
+pub(in crate::consumer) fn set_stopped_at(config: &mut WithJson<ConsumerConfig>, sequence: u64) {
+    config.set_metadata(STOPPED_AT_KEY, sequence.to_string());
 }
 
 /// The last sequence that was purged since the ring stopped reading from the consumer with this state.
 ///
 /// A purge moves the consumer's position and its ack floor together. Where the server filters, that is its only trace.
-pub(in crate::consumer) fn purged_since_stop(info: &Value) -> Option<u64> {
-    let stopped_at: u64 = info["config"]["metadata"][STOPPED_AT_KEY].as_str()?.parse().ok()?;
-    let floor = info["ack_floor"]["stream_seq"].as_u64()?;
+pub(in crate::consumer) fn purged_since_stop(info: &ConsumerInfo) -> Option<u64> {
+    let stopped_at: u64 = info.config.metadata.get(STOPPED_AT_KEY)?.parse().ok()?;
+    let floor = info.ack_floor.stream_seq;
 
-    (floor > stopped_at && info["delivered"]["stream_seq"] == floor).then_some(floor)
+    (floor > stopped_at && info.delivered.stream_seq == floor).then_some(floor)
 }

@@ -86,7 +86,7 @@ const RULES: &[FitnessRule] = &[
     },
     FitnessRule {
         severity: Impossible,
-        applies: |stream, role| matches!(role, DeadLetters | Published) && stream.config()["no_ack"] == true,
+        applies: |stream, role| matches!(role, DeadLetters | Published) && stream.config.no_ack,
         problem: "does not acknowledge messages, so they are held back",
         remedy: "run 'nats stream edit {stream} --ack'",
     },
@@ -98,7 +98,7 @@ const RULES: &[FitnessRule] = &[
     },
     FitnessRule {
         severity: Harmful,
-        applies: |stream, role| matches!(role, Published) && !stream.has_limit("duplicate_window"),
+        applies: |stream, role| matches!(role, Published) && !stream.config.duplicate_window.is_set(),
         problem: "has no duplicate window, so it can store a message twice after a crash",
         remedy: "run 'nats stream edit {stream} --dupe-window 2m', or give its max_age if that is shorter",
     },
@@ -131,7 +131,7 @@ const RULES: &[FitnessRule] = &[
     },
     FitnessRule {
         severity: Harmful,
-        applies: |stream, role| matches!(role, DeadLetters) && stream.has_limit("max_age"),
+        applies: |stream, role| matches!(role, DeadLetters) && stream.config.max_age.is_set(),
         problem: "deletes dead letters at its max_age",
         remedy: "redrive them before that, or run 'nats stream edit {stream} --max-age 0'",
     },
@@ -146,8 +146,7 @@ fn rebuilds_state(role: &StreamRole) -> bool {
 fn expires_consumers_soon(stream: &StreamInfo) -> bool {
     const YEAR_NANOS: u64 = 365 * 24 * 3600 * 1_000_000_000;
 
-    let threshold = stream.config()["consumer_limits"]["inactive_threshold"].as_u64();
-    threshold.is_some_and(|nanos| (1..YEAR_NANOS).contains(&nanos))
+    stream.config.consumer_limits.inactive_threshold.get().is_some_and(|nanos| nanos < YEAR_NANOS)
 }
 
 fn has_unsafe_filters(stream: &StreamInfo, role: &StreamRole) -> bool {
@@ -155,7 +154,7 @@ fn has_unsafe_filters(stream: &StreamInfo, role: &StreamRole) -> bool {
 }
 
 fn discards_everything(stream: &StreamInfo) -> bool {
-    stream.has_interest_retention() && stream.state("consumer_count") == 0
+    stream.has_interest_retention() && stream.state.consumer_count == 0
 }
 
 /// The worst first.

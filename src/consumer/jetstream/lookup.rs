@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::consumers::ConsumerApi;
 use super::names::AckSubject;
-use super::stream::{StreamInfo, is_hosted_on, items, parse_time, unix_nanos};
+use super::responses::{ConsumerInfo, MessageResponse, StoredMessage, unix_nanos};
+use super::stream::StreamInfo;
 use crate::connect::{JetStreamError, PullInbox, Pulled, ServerVersion, StreamClient, StreamDelivery, read_headers};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::handler::StreamMessage;
@@ -38,7 +39,7 @@ impl<'a> MessageLookup<'a> {
     }
 
     /// Returns the consumer's name and state. The server deletes it after five idle seconds.
-    async fn create_consumer(&self, mut config: Value) -> Result<(String, Value), JetStreamError> {
+    async fn create_consumer(&self, mut config: Value) -> Result<(String, ConsumerInfo), JetStreamError> {
         let name = format!("{LOOKUP_PREFIX}{:x}", self.client.random_number());
         config["name"] = name.clone().into();
         config["ack_policy"] = "none".into();
@@ -67,11 +68,11 @@ impl<'a> MessageLookup<'a> {
             self.create_consumer(json!({ "deliver_policy": "by_start_time", "opt_start_time": text })).await?;
         let _ = self.consumers().delete(&name).await;
 
-        if self.stream.state("num_deleted") > 0 && !is_hosted_on(&info["config"], EXACT_TIME_SEARCH_SINCE) {
+        if self.stream.state.num_deleted > 0 && !info.config.metadata.is_hosted_on(EXACT_TIME_SEARCH_SINCE) {
             return self.search_time(time, limit).await;
         }
 
-        Ok(info["delivered"]["stream_seq"].as_u64().unwrap_or_default().min(limit))
+        Ok(info.delivered.stream_seq.min(limit))
     }
 
     /// A binary search that tries `limit` first, because that is the usual result.
@@ -81,7 +82,7 @@ impl<'a> MessageLookup<'a> {
         let mut high = limit;
         let mut middle = limit;
 
-        if unix_nanos(Some(time)) <= self.stream.state_nanos("first_ts") {
+        if unix_nanos(time) <= self.stream.state.first_ts.nanos() {
             return Ok(low.min(limit));
         }
 
@@ -100,7 +101,7 @@ impl<'a> MessageLookup<'a> {
     /// The last sequence before `position`.
     pub(in crate::consumer) async fn sequence_before(&self, position: StartPosition) -> Result<u64, ConsumerError> {
         let removed = self.stream.removed_through();
-        let last = self.stream.state("last_seq");
+        let last = self.stream.state.last_seq;
 
         match position {
             StartPosition::Oldest => Ok(removed),
@@ -114,7 +115,7 @@ impl<'a> MessageLookup<'a> {
                 format!("stream {} is a work queue, which cannot be searched by time", self.stream.name),
                 "give a sequence",
             )),
-            StartPosition::Time(time) if self.stream.server_time().is_some_and(|now| time > now) => {
+            StartPosition::Time(time) if self.stream.ts.time().is_some_and(|now| time > now) => {
                 Err(ConsumerError::unsuitable("the time is in the future", "give an earlier one, or new"))
             }
             StartPosition::Time(time) => Ok(self.sequence_before_time(time, last).await?.max(removed)),
@@ -161,9 +162,10 @@ impl<'a> MessageLookup<'a> {
 
     /// Sends `STREAM.MSG.GET`.
     pub(in crate::consumer) async fn get(&self, request: Value) -> Result<Option<StreamMessage>, JetStreamError> {
-        let stored = match self.client.call(&format!("STREAM.MSG.GET.{}", self.stream.name), request).await {
+        let endpoint = format!("STREAM.MSG.GET.{}", self.stream.name);
+        let stored = match self.client.query::<MessageResponse>(&endpoint, request).await {
             Err(error) if error.code == Some(MESSAGE_NOT_FOUND) => return Ok(None),
-            found => decode_stored(&found?["message"]),
+            found => found?.message.and_then(decode_stored),
         };
 
         stored.map(Some).ok_or_else(|| format!("cannot parse a message of stream {}", self.stream.name).into())
@@ -194,7 +196,7 @@ impl<'a> MessageLookup<'a> {
     /// Whether the stream still has the message with this sequence and size.
     pub(in crate::consumer) async fn holds(&self, sequence: u64, bytes: usize) -> Result<bool, JetStreamError> {
         let name = &self.stream.name;
-        let deleted = self.stream.state("num_deleted");
+        let deleted = self.stream.state.num_deleted;
         let safe_bytes = Self::get_max_bytes(self.client);
 
         if self.stream.is_leaderless() {
@@ -206,8 +208,8 @@ impl<'a> MessageLookup<'a> {
         } else if bytes <= safe_bytes {
             Ok(self.get(json!({ "seq": sequence })).await?.is_some())
         } else if deleted <= safe_bytes as u64 / LISTED_SEQUENCE_BYTES {
-            let info = self.client.call(&format!("STREAM.INFO.{name}"), json!({ "deleted_details": true })).await?;
-            Ok(items(&info["state"]["deleted"]).all(|deleted| *deleted != sequence))
+            let info = StreamInfo::query(self.client, name, json!({ "deleted_details": true })).await?;
+            Ok(!info.state.deleted.unwrap_or_default().contains(&sequence))
         } else {
             Ok(self.next_head(sequence).await?.is_some_and(|next| next.sequence == sequence))
         }
@@ -240,15 +242,15 @@ impl MessageReader<'_> {
     }
 }
 
-fn decode_stored(stored: &Value) -> Option<StreamMessage> {
-    let bytes_of = |field: &str| BASE64.decode(stored[field].as_str().unwrap_or_default()).ok();
+fn decode_stored(stored: StoredMessage) -> Option<StreamMessage> {
+    let bytes_of = |text: Option<String>| BASE64.decode(text.unwrap_or_default()).ok();
 
     Some(StreamMessage {
-        subject: stored["subject"].as_str()?.to_owned(),
-        sequence: stored["seq"].as_u64()?,
-        timestamp_nanos: unix_nanos(Some(parse_time(&stored["time"])?)),
-        headers: read_headers(&bytes_of("hdrs")?.into(), &mut None),
-        payload: bytes_of("data")?.into(),
+        subject: stored.subject,
+        sequence: stored.seq,
+        timestamp_nanos: unix_nanos(stored.time.time()?),
+        headers: read_headers(&bytes_of(stored.hdrs)?.into(), &mut None),
+        payload: bytes_of(stored.data)?.into(),
         ..StreamMessage::default()
     })
 }

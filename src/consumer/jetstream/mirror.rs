@@ -1,5 +1,7 @@
 //! Checks that a stream keeps up with the streams that it mirrors or sources. If it does not, it merely looks idle.
 
+use serde_json::json;
+
 use super::stream::StreamInfo;
 use crate::connect::StreamClient;
 
@@ -19,14 +21,15 @@ impl OriginCheck {
         let name = &stream.name;
 
         for state in stream.origin_states() {
-            if let Some(error) = state["error"]["description"].as_str() {
-                return Some(format!("stream {name} cannot read its origin {}: {error}", state["name"]));
+            if let Some(error) = state.error.as_ref().and_then(|error| error.description.as_ref()) {
+                return Some(format!("stream {name} cannot read its origin {}: {error}", json!(state.name)));
             }
         }
 
-        let origin = stream.config()["mirror"]["name"].as_str()?;
-        let last = stream.state("last_seq");
-        let lag = stream.origin_states().find_map(|state| state["lag"].as_u64()).unwrap_or_default();
+        let mirror = stream.config.mirror.as_ref()?;
+        let origin = &mirror.name;
+        let last = stream.state.last_seq;
+        let lag = stream.origin_states().next().map_or(0, |state| state.lag);
 
         let was_behind_at = std::mem::replace(&mut self.behind_at, (lag > 0).then_some(last));
         if lag > 0 && was_behind_at == Some(last) {
@@ -34,7 +37,7 @@ impl OriginCheck {
         }
 
         // An origin in another account or domain has another API.
-        if stream.config()["mirror"]["external"].is_object() || self.checks_to_skip > 0 {
+        if mirror.external.is_some() || self.checks_to_skip > 0 {
             self.checks_to_skip = self.checks_to_skip.saturating_sub(1);
             return None;
         }
@@ -58,10 +61,10 @@ impl OriginCheck {
 
 /// A mirror keeps the sequences and timestamps of its origin. It must have been read first.
 pub(in crate::consumer) fn is_replaced(origin: &StreamInfo, mirror: &StreamInfo) -> bool {
-    let ends_earlier = origin.state("last_seq") < mirror.state("last_seq");
-    let both_have_messages = origin.state("messages") > 0 && mirror.state("messages") > 0;
-    let starts_later = origin.state("first_seq") <= mirror.state("first_seq")
-        && origin.state_nanos("first_ts") > mirror.state_nanos("first_ts");
+    let ends_earlier = origin.state.last_seq < mirror.state.last_seq;
+    let both_have_messages = origin.state.messages > 0 && mirror.state.messages > 0;
+    let starts_later = origin.state.first_seq <= mirror.state.first_seq
+        && origin.state.first_ts.nanos() > mirror.state.first_ts.nanos();
 
     !origin.is_leaderless() && (ends_earlier || (both_have_messages && starts_later))
 }

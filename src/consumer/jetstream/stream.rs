@@ -1,10 +1,15 @@
 //! Reads a stream's settings and state.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::connect::{JetStreamError, ServerVersion, StreamClient, parse_version};
+use super::responses::{
+    AccountInfo, ClusterInfo, Discard, Limit, OriginConfig, OriginState, Page, Retention, StreamConfig, StreamState,
+    Timestamp, WithJson,
+};
+use crate::connect::{JetStreamError, ServerVersion, StreamClient};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::layout::is_token;
 
@@ -14,10 +19,21 @@ const RECORD_OVERHEAD_BYTES: usize = 64;
 /// On an older server, a purge of one of a consumer's filters moves it past the messages of its other filters.
 const SAFE_PURGES_SINCE: ServerVersion = (2, 15, 0);
 
-/// A stream's configuration and state. It stays JSON, so that an update preserves the settings of newer servers.
+/// A stream's configuration and state.
+#[derive(Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct StreamInfo {
+    /// The name in the request. Empty in a list of streams.
+    #[serde(skip)]
     pub(in crate::consumer) name: String,
-    info: Value,
+    pub(in crate::consumer) config: WithJson<StreamConfig>,
+    pub(in crate::consumer) state: StreamState,
+    pub(in crate::consumer) created: Timestamp,
+    /// When the server sent this information.
+    pub(in crate::consumer) ts: Timestamp,
+    cluster: Option<ClusterInfo>,
+    mirror: Option<OriginState>,
+    sources: Option<Vec<OriginState>>,
 }
 
 pub(in crate::consumer) fn check_stream_name(name: &str) -> Result<(), ConsumerError> {
@@ -29,25 +45,6 @@ pub(in crate::consumer) fn check_stream_name(name: &str) -> Result<(), ConsumerE
     Err(ConsumerError::unsuitable(problem, "use up to 255 bytes without spaces, dots, wildcards or slashes"))
 }
 
-pub(in crate::consumer) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-pub(in crate::consumer) fn parse_time(time: &Value) -> Option<SystemTime> {
-    humantime::parse_rfc3339(time.as_str()?).ok()
-}
-
-pub(in crate::consumer) fn unix_nanos(time: Option<SystemTime>) -> u64 {
-    let since_epoch = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    since_epoch.unwrap_or_default().as_nanos() as u64
-}
-
-/// Whether the server that has described a stream or consumer with this configuration has at least `version`. Behind a
-/// leaf node or in a cluster, that is not the connected server.
-pub(in crate::consumer) fn is_hosted_on(config: &Value, version: ServerVersion) -> bool {
-    config["metadata"]["_nats.ver"].as_str().and_then(parse_version) >= Some(version)
-}
-
 /// Quotes the text for a shell, if necessary.
 pub(in crate::consumer) fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
@@ -55,17 +52,18 @@ pub(in crate::consumer) fn shell_word(text: &str) -> String {
 }
 
 impl StreamInfo {
-    /// `info` is the response to `STREAM.INFO`.
-    pub(crate) fn new(name: &str, info: Value) -> Self {
-        Self { name: name.to_owned(), info }
+    /// Sends `STREAM.INFO`.
+    pub(crate) async fn query(client: &StreamClient, name: &str, request: Value) -> Result<Self, JetStreamError> {
+        let info = client.query(&format!("STREAM.INFO.{name}"), request).await?;
+        Ok(Self { name: name.to_owned(), ..info })
     }
 
     pub(in crate::consumer) async fn find(client: &StreamClient, name: &str) -> Result<Option<Self>, ConsumerError> {
         check_stream_name(name)?;
 
-        match client.call(&format!("STREAM.INFO.{name}"), Value::Null).await {
+        match Self::query(client, name, Value::Null).await {
             Err(error) if error.code == Some(STREAM_NOT_FOUND) => Ok(None),
-            result => Ok(Some(Self::new(name, result?))),
+            result => Ok(Some(result?)),
         }
     }
 
@@ -76,82 +74,46 @@ impl StreamInfo {
         })
     }
 
-    pub(in crate::consumer) fn config(&self) -> &Value {
-        &self.info["config"]
-    }
-
-    pub(in crate::consumer) fn created(&self) -> &str {
-        self.info["created"].as_str().unwrap_or_default()
-    }
-
-    pub(in crate::consumer) fn created_nanos(&self) -> u64 {
-        unix_nanos(parse_time(&self.info["created"]))
-    }
-
-    /// A number of the stream's state, such as `messages`.
-    pub(in crate::consumer) fn state(&self, field: &str) -> u64 {
-        self.info["state"][field].as_u64().unwrap_or_default()
-    }
-
-    /// A time of the stream's state, such as `last_ts`, since the Unix epoch. Zero if it has none.
-    pub(in crate::consumer) fn state_nanos(&self, field: &str) -> u64 {
-        unix_nanos(parse_time(&self.info["state"][field]))
-    }
-
-    /// When the server sent this information.
-    pub(in crate::consumer) fn server_time(&self) -> Option<SystemTime> {
-        parse_time(&self.info["ts"])
-    }
-
     /// The stream has no message up to this sequence.
     pub(in crate::consumer) fn removed_through(&self) -> u64 {
-        self.state("first_seq").saturating_sub(1)
-    }
-
-    pub(in crate::consumer) fn has_limit(&self, setting: &str) -> bool {
-        self.limit(setting).is_some()
-    }
-
-    pub(in crate::consumer) fn limit(&self, setting: &str) -> Option<u64> {
-        self.config()[setting].as_u64().filter(|limit| *limit > 0)
+        self.state.first_seq.saturating_sub(1)
     }
 
     /// Whether the stream lacks any message after `sequence` that it once had.
     pub(in crate::consumer) fn may_have_removed_after(&self, sequence: u64) -> bool {
-        self.removed_through() > sequence || (self.state("num_deleted") > 0 && self.state("last_seq") > sequence)
-    }
-
-    /// The most messages of any one subject, among those that the request has selected with `subjects_filter`.
-    fn most_per_subject(&self) -> u64 {
-        let counts = self.info["state"]["subjects"].as_object().into_iter().flat_map(|subjects| subjects.values());
-        counts.filter_map(Value::as_u64).max().unwrap_or_default()
+        self.removed_through() > sequence || (self.state.num_deleted > 0 && self.state.last_seq > sequence)
     }
 
     pub(in crate::consumer) fn has_size_limit(&self) -> bool {
-        self.has_limit("max_msgs") || self.has_limit("max_bytes")
+        self.config.max_msgs.is_set() || self.config.max_bytes.is_set()
     }
 
     /// The limit at which the stream would discard old messages to store `count` more of this size.
     pub(in crate::consumer) fn limit_reached_by(&self, count: u64, bytes: usize) -> Option<&'static str> {
-        let discards_old = self.config()["discard"] != "new";
+        let Self { config, state, .. } = self;
+        let discards_old = config.discard != Discard::New;
+        let discards_old_of_subject = !config.discard_new_per_subject;
+
+        let most_per_subject = state.subjects.values().copied().max().unwrap_or_default();
         let subject_bytes = self.subjects().iter().map(|subject| subject.len()).max().unwrap_or_default();
         let bytes = (bytes + subject_bytes + RECORD_OVERHEAD_BYTES) as u64;
 
+        let exceeds = |needed, limit: Limit| limit.get().is_some_and(|limit| needed > limit);
         let limits = [
-            ("max_msgs", discards_old, self.state("messages") + count),
-            ("max_bytes", discards_old, self.state("bytes") + count * bytes),
-            ("max_msgs_per_subject", self.config()["discard_new_per_subject"] != true, self.most_per_subject() + count),
+            ("max_msgs", discards_old && exceeds(state.messages + count, config.max_msgs)),
+            ("max_bytes", discards_old && exceeds(state.bytes + count * bytes, config.max_bytes)),
+            (
+                "max_msgs_per_subject",
+                discards_old_of_subject && exceeds(most_per_subject + count, config.max_msgs_per_subject),
+            ),
         ];
 
-        let is_exceeded = |setting, needed| self.limit(setting).is_some_and(|limit| needed > limit);
-        limits
-            .into_iter()
-            .find_map(|(setting, discards, needed)| (discards && is_exceeded(setting, needed)).then_some(setting))
+        limits.into_iter().find_map(|(setting, is_reached)| is_reached.then_some(setting))
     }
 
     /// Whether no purge can make a consumer with several filters lose messages.
     pub(in crate::consumer) fn supports_several_filters(&self) -> bool {
-        is_hosted_on(self.config(), SAFE_PURGES_SINCE) || self.config()["deny_purge"] == true
+        self.config.metadata.is_hosted_on(SAFE_PURGES_SINCE) || self.config.deny_purge
     }
 
     /// Whether the ring's consumer may select more than the ring wants. A work queue would delete those messages. An
@@ -161,24 +123,26 @@ impl StreamInfo {
     }
 
     pub(in crate::consumer) fn is_mirror(&self) -> bool {
-        self.config()["mirror"].is_object()
+        self.config.mirror.is_some()
     }
 
     /// Whether the stream can lose acknowledged messages when its server stops.
     pub(in crate::consumer) fn is_volatile(&self) -> bool {
-        self.config()["storage"] == "memory" || self.config()["persist_mode"] == "async"
+        self.config.storage == "memory" || self.config.persist_mode == "async"
     }
 
     /// The server does not record why it removed a message, so this lists the possible causes.
     pub(in crate::consumer) fn removal_causes(&self) -> String {
-        let limits = ["max_age", "max_msgs", "max_bytes", "max_msgs_per_subject"];
-        let limits = limits.iter().filter(|limit| self.has_limit(limit));
-        let mut causes: String = limits.map(|limit| format!("the limit {limit}, ")).collect();
+        let mut causes = String::new();
 
         for (applies, cause) in [
-            (self.config()["allow_msg_ttl"] == true, "a TTL, "),
-            (self.config()["allow_rollup_hdrs"] == true, "a rollup, "),
-            (self.config()["allow_msg_schedules"] == true, "the end of a schedule, "),
+            (self.config.max_age.is_set(), "the limit max_age, "),
+            (self.config.max_msgs.is_set(), "the limit max_msgs, "),
+            (self.config.max_bytes.is_set(), "the limit max_bytes, "),
+            (self.config.max_msgs_per_subject.is_set(), "the limit max_msgs_per_subject, "),
+            (self.config.allow_msg_ttl, "a TTL, "),
+            (self.config.allow_rollup_hdrs, "a rollup, "),
+            (self.config.allow_msg_schedules, "the end of a schedule, "),
             (self.is_mirror(), "the mirror's origin, "),
             (!self.keeps_acked_messages(), "the loss of the ring's consumer, "),
         ] {
@@ -191,79 +155,73 @@ impl StreamInfo {
     /// Whether a limit may have removed messages that were stored after `time`: they can have expired, or the stream is
     /// nearly full.
     pub(in crate::consumer) fn may_have_discarded_since(&self, time: SystemTime) -> bool {
-        let limit = |setting| self.limit(setting);
-        let is_nearly_full = |used, setting| limit(setting).is_some_and(|limit| self.state(used) >= limit - limit / 4);
+        let Self { config, state, .. } = self;
+        let is_nearly_full = |used, limit: Limit| limit.get().is_some_and(|limit| used >= limit - limit / 4);
 
-        let is_full = is_nearly_full("messages", "max_msgs") || is_nearly_full("bytes", "max_bytes");
-        let expires_at = limit("max_age").map(|nanos| time + Duration::from_nanos(nanos));
+        let is_full = is_nearly_full(state.messages, config.max_msgs) || is_nearly_full(state.bytes, config.max_bytes);
+        let expires_at = config.max_age.get().map(|nanos| time + Duration::from_nanos(nanos));
 
-        (is_full && self.config()["discard"] == "old") || (expires_at.is_some() && expires_at <= self.server_time())
+        (is_full && config.discard == Discard::Old) || (expires_at.is_some() && expires_at <= self.ts.time())
     }
 
     /// Whether messages can be stored under other subjects than those that the stream accepts.
     pub(in crate::consumer) fn stores_other_subjects(&self) -> bool {
-        self.origins().next().is_some() || self.config()["subject_transform"].is_object()
+        self.origins().next().is_some() || self.config.subject_transform.is_some()
     }
 
     /// Whether it is a mirror that leaves gaps for the messages that it does not select.
     pub(in crate::consumer) fn is_partial_mirror(&self) -> bool {
-        let mirror = &self.config()["mirror"];
-        let is_partial = |filter: &Value| !matches!(filter.as_str(), None | Some("" | ">"));
+        let Some(mirror) = &self.config.mirror else { return false };
+        let transformed = mirror.subject_transforms.iter().map(|transform| &transform.src);
 
-        is_partial(&mirror["filter_subject"])
-            || items(&mirror["subject_transforms"]).any(|each| is_partial(&each["src"]))
+        transformed.chain(&mirror.filter_subject).any(|filter| !matches!(filter.as_str(), "" | ">"))
     }
 
     /// The state of each stream that this one mirrors or sources.
-    pub(in crate::consumer) fn origin_states(&self) -> impl Iterator<Item = &Value> {
-        items(&self.info["sources"]).chain(self.info.get("mirror"))
+    pub(in crate::consumer) fn origin_states(&self) -> impl Iterator<Item = &OriginState> {
+        self.sources.iter().flatten().chain(&self.mirror)
     }
 
     pub(in crate::consumer) fn has_interest_retention(&self) -> bool {
-        self.config()["retention"] == "interest"
+        self.config.retention == Retention::Interest
     }
 
     /// Whether deleting any consumer could make the server drop messages that no consumer wants yet. An interest stream
     /// has those after it was restored without its consumers, and they are older than the stream.
     pub(in crate::consumer) fn may_have_unclaimed_messages(&self) -> bool {
-        let is_restored = self.state("consumer_count") == 0 || self.state_nanos("first_ts") < self.created_nanos();
-        self.has_interest_retention() && self.state("messages") > 0 && is_restored
+        let is_restored = self.state.consumer_count == 0 || self.state.first_ts.nanos() < self.created.nanos();
+        self.has_interest_retention() && self.state.messages > 0 && is_restored
     }
 
     /// Whether the stream would delete the schedules before a consumer's start.
     pub(in crate::consumer) fn drops_unwanted_schedules(&self) -> bool {
-        self.has_interest_retention() && self.config()["allow_msg_schedules"] == true
+        self.has_interest_retention() && self.config.allow_msg_schedules
     }
 
     pub(crate) fn subjects(&self) -> Vec<&str> {
-        items(&self.config()["subjects"]).filter_map(Value::as_str).collect()
+        self.config.subjects.iter().map(String::as_str).collect()
     }
 
     /// The streams that this one mirrors or sources.
-    pub(in crate::consumer) fn origins(&self) -> impl Iterator<Item = &Value> {
-        items(&self.config()["sources"]).chain(self.config().get("mirror"))
+    pub(in crate::consumer) fn origins(&self) -> impl Iterator<Item = &OriginConfig> {
+        self.config.sources.iter().flatten().chain(&self.config.mirror)
     }
 
     pub(in crate::consumer) fn is_work_queue(&self) -> bool {
-        self.config()["retention"] == "workqueue"
+        self.config.retention == Retention::WorkQueue
     }
 
     pub(in crate::consumer) fn keeps_acked_messages(&self) -> bool {
-        self.config()["retention"] == "limits"
+        self.config.retention == Retention::Limits
     }
 
     pub(in crate::consumer) fn is_leaderless(&self) -> bool {
-        self.config()["num_replicas"].as_u64() > Some(1) && self.info["cluster"]["leader"].is_null()
+        self.config.num_replicas > 1 && self.cluster.as_ref().is_none_or(|cluster| cluster.leader.is_none())
     }
 
     /// Whether the server deletes idle consumers, and with them a stopped ring's progress.
     pub(in crate::consumer) fn expires_consumers(&self) -> bool {
-        self.config()["consumer_limits"]["inactive_threshold"].as_u64() > Some(0)
-    }
-
-    /// The stream's own limit on consumers.
-    pub(in crate::consumer) fn max_consumers(&self) -> Option<u64> {
-        self.limit("max_consumers")
+        self.config.consumer_limits.inactive_threshold.is_set()
     }
 
     /// The account's limit on the consumers of this stream.
@@ -271,10 +229,16 @@ impl StreamInfo {
         &self,
         client: &StreamClient,
     ) -> Result<Option<u64>, JetStreamError> {
-        let account = client.call("INFO", Value::Null).await?;
-        let tier = account["tiers"].get(format!("R{}", self.config()["num_replicas"])).unwrap_or(&account);
-        Ok(tier["limits"]["max_consumers"].as_u64().filter(|limit| *limit > 0))
+        let account: AccountInfo = client.query("INFO", Value::Null).await?;
+        let tier = account.tiers.get(&format!("R{}", self.config.num_replicas)).unwrap_or(&account);
+        Ok(tier.limits.max_consumers.get())
     }
+}
+
+/// The names of the streams that store any subject of `pattern`.
+pub(crate) async fn streams_storing(client: &StreamClient, pattern: &str) -> Result<Vec<String>, JetStreamError> {
+    let page: Page<String> = client.query("STREAM.NAMES", json!({ "subject": pattern })).await?;
+    Ok(page.items)
 }
 
 /// The name of the stream that stores messages on `subject`.
@@ -282,6 +246,5 @@ pub(in crate::consumer) async fn stream_storing(
     client: &StreamClient,
     subject: &str,
 ) -> Result<Option<String>, JetStreamError> {
-    let found = client.call("STREAM.NAMES", json!({ "subject": subject })).await?;
-    Ok(found["streams"][0].as_str().map(str::to_owned))
+    Ok(streams_storing(client, subject).await?.into_iter().next())
 }

@@ -1,7 +1,6 @@
 //! Applies and reverses a stream's subject transform. Does no I/O.
 
-use serde_json::Value;
-
+use super::responses::TransformConfig;
 use crate::consumer::layout::{arguments, covers};
 
 pub(in crate::consumer) struct SubjectTransform<'a> {
@@ -10,12 +9,11 @@ pub(in crate::consumer) struct SubjectTransform<'a> {
 }
 
 impl<'a> SubjectTransform<'a> {
-    /// `None` if the setting is absent.
-    pub(in crate::consumer) fn of(setting: &'a Value) -> Option<Self> {
-        let text = |field: &str| setting[field].as_str().filter(|text| !text.is_empty());
-        let source = text("src").unwrap_or(">");
+    pub(in crate::consumer) fn of(config: &'a TransformConfig) -> Self {
+        let source = if config.src.is_empty() { ">" } else { &config.src };
+        let destination = if config.dest.is_empty() { source } else { &config.dest };
 
-        setting.is_object().then(|| Self { source, destination: text("dest").unwrap_or(source) })
+        Self { source, destination }
     }
 
     pub(in crate::consumer) fn applies_to(&self, subject: &str) -> bool {

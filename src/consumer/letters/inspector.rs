@@ -13,7 +13,8 @@ use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::consumers::ConsumerApi;
 use crate::consumer::jetstream::fitness::{StreamRole, check_possible};
 use crate::consumer::jetstream::lookup::MessageLookup;
-use crate::consumer::jetstream::stream::{StreamInfo, items, shell_word, stream_storing};
+use crate::consumer::jetstream::responses::ConsumerInfo;
+use crate::consumer::jetstream::stream::{StreamInfo, shell_word, stream_storing};
 use crate::consumer::jetstream::transform::SubjectTransform;
 use crate::consumer::layout::covers;
 use crate::service::BoxError;
@@ -42,7 +43,7 @@ pub(super) struct LetterStream {
 impl LetterStream {
     /// Says that the stream republishes the letters on `subject` to the consumed stream, if it does.
     pub(super) fn describe_loop(&self, subject: &str, consumed: &StreamInfo) -> Option<String> {
-        let republished = SubjectTransform::of(&self.info.config()["republish"])?.stored_pattern(subject);
+        let republished = SubjectTransform::of(self.info.config.republish.as_ref()?).stored_pattern(subject);
         let returns = consumed.subjects().iter().any(|accepted| covers(accepted, &republished));
 
         returns.then(|| {
@@ -90,17 +91,14 @@ impl LetterInspector<'_> {
         let Self { client, subject, .. } = *self;
         let name = stream_storing(client, subject).await?.ok_or_else(|| has_no_stream(subject).to_string())?;
 
-        let endpoint = format!("STREAM.INFO.{name}");
-        let Some(info) = self.if_allowed("STREAM.INFO", client.call(&endpoint, Value::Null)).await? else {
-            return Ok(None);
-        };
+        let request = StreamInfo::query(client, &name, Value::Null);
+        let Some(mut info) = self.if_allowed("STREAM.INFO", request).await? else { return Ok(None) };
 
-        let mut info = StreamInfo::new(&name, info);
-        let transform = SubjectTransform::of(&info.config()["subject_transform"]);
+        let transform = info.config.subject_transform.as_ref().map(SubjectTransform::of);
         let stored = transform.map_or(subject.to_owned(), |transform| transform.stored_pattern(subject));
 
-        if info.has_limit("max_msgs_per_subject") {
-            info = StreamInfo::new(&name, client.call(&endpoint, json!({ "subjects_filter": stored })).await?);
+        if info.config.max_msgs_per_subject.is_set() {
+            info = StreamInfo::query(client, &name, json!({ "subjects_filter": stored })).await?;
         }
 
         if info.is_leaderless() {
@@ -150,18 +148,18 @@ impl LetterInspector<'_> {
 }
 
 /// Whether an interest stream keeps messages on these subjects until the consumer has them.
-fn retains(consumer: &Value, stored: &str) -> bool {
-    let config = &consumer["config"];
-    let filters = items(&config["filter_subjects"]).chain(config.get("filter_subject")).filter_map(Value::as_str);
+fn retains(consumer: &ConsumerInfo, stored: &str) -> bool {
+    let config = &consumer.config;
+    let filters = config.filter_subjects.iter().flatten().chain(&config.filter_subject);
     let filters = Vec::from_iter(filters.filter(|filter| !filter.is_empty()));
 
-    let expires = config["inactive_threshold"].as_u64() > Some(0);
+    let expires = config.inactive_threshold.is_set();
     !expires && (filters.is_empty() || filters.iter().any(|filter| covers(filter, stored)))
 }
 
 /// A consumer that is created again has lost its messages.
-fn identity_of(consumer: &Value) -> String {
-    format!("{} {}", consumer["name"], consumer["created"])
+fn identity_of(consumer: &ConsumerInfo) -> String {
+    format!("{} {}", consumer.name, consumer.created.text())
 }
 
 fn has_no_stream(subject: &str) -> ConsumerError {
@@ -182,7 +180,7 @@ pub(in crate::consumer) async fn check_dead_letter(
 ) -> Result<(), ConsumerError> {
     let name = stream_storing(client, subject).await?.ok_or_else(|| has_no_stream(subject))?;
 
-    if name == consumed.name || consumed.origins().any(|origin| origin["name"] == name) {
+    if name == consumed.name || consumed.origins().any(|origin| origin.name == name) {
         return Err(returns_to_ring(subject, &name));
     }
 

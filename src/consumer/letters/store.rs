@@ -54,7 +54,7 @@ impl LetterStore {
         let inspector = self.inspector(client, clock);
         let stream = if guard::holds(Guard::LetterHeld) { inspector.stream().await? } else { None };
 
-        let own_limit = stream.as_ref().and_then(|stream| stream.info.limit("max_msg_size"));
+        let own_limit = stream.as_ref().and_then(|stream| stream.info.config.max_msg_size.get());
         let max_bytes = client.max_payload().min(own_limit.map_or(usize::MAX, |limit| limit as usize));
         let mut parts = letter.into_parts(max_bytes).into_iter();
 
@@ -91,7 +91,7 @@ impl LetterStore {
             }
 
             let mut letter = letter.clone();
-            letter.headers.push(("Nats-Expected-Last-Sequence".to_owned(), stream.info.state("last_seq").to_string()));
+            letter.headers.push(("Nats-Expected-Last-Sequence".to_owned(), stream.info.state.last_seq.to_string()));
 
             match self.store_in(inspector, &stream, letter).await {
                 Err(error) if error.downcast_ref().is_some_and(is_conflict) => {}

@@ -53,7 +53,7 @@ impl<'a> StreamMonitor<'a> {
         }
 
         findings.warnings.extend(self.check_letters(&stream).await);
-        self.log_changes(&findings, stream.state("last_seq"));
+        self.log_changes(&findings, stream.state.last_seq);
         self.latest = findings.clone();
 
         Some(findings)

@@ -25,14 +25,14 @@ pub(super) async fn check_room(
 
     // A ring that reads by partition has no single position, so only the redriven messages are protected.
     let record = bucket.read_record().await.map_err(|error| ConsumerError::JetStream(error.to_string()))?;
-    let position = record.map_or(at_start.state("last_seq") + 1, |record| record.position());
-    let unfinished = (stream.state("last_seq") + 1).saturating_sub(position);
+    let position = record.map_or(at_start.state.last_seq + 1, |record| record.position());
+    let unfinished = (stream.state.last_seq + 1).saturating_sub(position);
 
     // The margin allows for other publishers.
-    let has_margin = stream.keeps_acked_messages() && unfinished <= stream.state("messages") / 2;
+    let has_margin = stream.keeps_acked_messages() && unfinished <= stream.state.messages / 2;
     let lookup = MessageLookup { client, stream: &stream };
 
-    if has_margin && (!stream.has_limit("max_bytes") || frees_before(&lookup, position, 2 * bytes).await?) {
+    if has_margin && (!stream.config.max_bytes.is_set() || frees_before(&lookup, position, 2 * bytes).await?) {
         return Ok(());
     }
 

@@ -12,7 +12,7 @@ use crate::consumer::jetstream::consumers::ConsumerApi;
 use crate::consumer::jetstream::lookup::{LOOKUP_PREFIX, MessageLookup, MessageReader};
 use crate::consumer::jetstream::mirror::is_replaced;
 use crate::consumer::jetstream::names::DurableId;
-use crate::consumer::jetstream::stream::{StreamInfo, items, stream_storing};
+use crate::consumer::jetstream::stream::{StreamInfo, stream_storing};
 use crate::consumer::jetstream::transform::SubjectTransform;
 use crate::consumer::key::MessageKey;
 use crate::consumer::layout::covers;
@@ -79,7 +79,7 @@ impl Redrive {
         };
 
         let letters = StreamInfo::fetch(&client, &name).await?;
-        if letters.config()["deny_delete"] == true {
+        if letters.config.deny_delete {
             let problem = format!("stream {name} forbids deleting messages, so each redrive would repeat them");
             return Err(ConsumerError::unsuitable(problem, "publish the dead letters yourself"));
         }
@@ -95,8 +95,8 @@ impl Redrive {
         }
 
         let consumed = StreamInfo::fetch(&client, stream).await?;
-        let origin = match consumed.config()["mirror"]["name"].as_str() {
-            Some(origin) => Some(StreamInfo::fetch(&client, origin).await?),
+        let origin = match &consumed.config.mirror {
+            Some(origin) => Some(StreamInfo::fetch(&client, &origin.name).await?),
             None => None,
         };
 
@@ -151,7 +151,7 @@ impl Redrive {
         selection: &LetterSelection,
         mut pass: RedrivePass<'_>,
     ) -> Result<(), ConsumerError> {
-        let last = self.letters.state("last_seq");
+        let last = self.letters.state.last_seq;
         let mut first_parts = BTreeMap::new();
         let mut read_through = 0;
 
@@ -226,7 +226,7 @@ impl Redrive {
             format!("{REDRIVE_PREFIX}{}{message_id}.{}", self.id_prefix, letter.sequence),
         ));
 
-        let own_limit = self.target().limit("max_msg_size").map_or(usize::MAX, |limit| limit as usize);
+        let own_limit = self.target().config.max_msg_size.get().map_or(usize::MAX, |limit| limit as usize);
         if wire_bytes(&headers, &body) > self.client.max_payload().min(own_limit) {
             headers.pop();
         }
@@ -302,8 +302,8 @@ impl Redrive {
     /// A subject that reaches the ring as the letter's original one, and so has the same key.
     fn published_subject(&self, letter: &StreamMessage) -> Result<String, ConsumerError> {
         let stored = letter.header(SUBJECT_HEADER).unwrap_or_default();
-        let mirrored = items(&self.consumed.config()["mirror"]["subject_transforms"]).filter_map(SubjectTransform::of);
-        let mirrored = Vec::from_iter(mirrored);
+        let mirrored = self.consumed.config.mirror.iter().flat_map(|mirror| &mirror.subject_transforms);
+        let mirrored = Vec::from_iter(mirrored.map(SubjectTransform::of));
 
         let published = match mirrored.is_empty() {
             true => self.before_target(stored, self.hides_partition),
@@ -324,7 +324,7 @@ impl Redrive {
     /// A subject that the target accepts, and stores as `stored`.
     fn before_target(&self, stored: &str, hides_partition: bool) -> Option<String> {
         let target = self.target();
-        let transform = SubjectTransform::of(&target.config()["subject_transform"]);
+        let transform = target.config.subject_transform.as_ref().map(SubjectTransform::of);
 
         let unchanged = transform.as_ref().is_none_or(|each| !each.applies_to(stored)).then(|| stored.to_owned());
         let inverted = transform.and_then(|transform| transform.invert(stored, hides_partition));
@@ -355,7 +355,7 @@ async fn check_affects_no_others(
     let other = names.iter().find(|name| !is_consumer_of(ring, name) && !name.starts_with(LOOKUP_PREFIX));
 
     let problem = match other {
-        _ if target.has_limit("max_msgs_per_subject") => "would replace newer messages of their subjects".to_owned(),
+        _ if target.config.max_msgs_per_subject.is_set() => "would replace newer messages of their subjects".to_owned(),
         Some(name) if !target.is_work_queue() => format!("would reach its consumer {name} a second time"),
         _ => return Ok(()),
     };

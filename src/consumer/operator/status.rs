@@ -73,7 +73,7 @@ impl StreamStatus {
             filters: record.selection.filters,
             paused: record.is_paused,
             read_through: Some(record.through),
-            last_sequence: stream.map(|stream| stream.state("last_seq")),
+            last_sequence: stream.map(|stream| stream.state.last_seq),
             lag: lag.map(|(lag, _)| lag),
             lag_is_exact: lag.is_some_and(|(_, is_exact)| is_exact),
             ..Self::of_notes(record.selection.stream, notes)
@@ -104,24 +104,24 @@ fn is_waiting(message: &BlockedMessage, record: &RelayRecord, stream: Option<&St
 
 /// Whether the record's sequences refer to messages that the stream no longer has at those sequences.
 fn is_replaced(record: &RelayRecord, stream: &StreamInfo) -> bool {
-    let is_reused =
-        |sequence, time| stream.state(sequence) <= record.through && stream.state_nanos(time) > record.newest_nanos;
+    let state = &stream.state;
+    let is_reused = |sequence, nanos| sequence <= record.through && nanos > record.newest_nanos;
 
     // With gaps, the last timestamp may be that of a message that was removed unread.
-    let has_reused =
-        is_reused("first_seq", "first_ts") || (stream.state("num_deleted") == 0 && is_reused("last_seq", "last_ts"));
+    let has_reused = is_reused(state.first_seq, state.first_ts.nanos())
+        || (state.num_deleted == 0 && is_reused(state.last_seq, state.last_ts.nanos()));
 
     // Where the server filters, the relay passes messages without seeing their timestamps.
-    let can_compare = stream.state("messages") > 0 && !is_filtered_by_server(&record.selection.filters, stream);
+    let can_compare = state.messages > 0 && !is_filtered_by_server(&record.selection.filters, stream);
 
-    stream.state("last_seq") < record.through || (can_compare && has_reused)
+    state.last_seq < record.through || (can_compare && has_reused)
 }
 
 /// An upper bound, and whether it is exact.
 fn lag_of(record: &RelayRecord, stream: &StreamInfo) -> (u64, bool) {
-    let unread = stream.state("last_seq").saturating_sub(record.through.max(stream.removed_through()));
+    let unread = stream.state.last_seq.saturating_sub(record.through.max(stream.removed_through()));
     let unfinished = record.unfinished.0.len() as u64 - record.unfinished.count_through(stream.removed_through());
-    let is_exact = unread == 0 || (record.selection.filters.is_empty() && stream.state("num_deleted") == 0);
+    let is_exact = unread == 0 || (record.selection.filters.is_empty() && stream.state.num_deleted == 0);
 
-    (unfinished + unread.min(stream.state("messages")), is_exact)
+    (unfinished + unread.min(stream.state.messages), is_exact)
 }

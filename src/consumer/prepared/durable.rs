@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::shared::PreparedStream;
 use crate::connect::JetStreamError;
@@ -18,7 +18,8 @@ use crate::consumer::jetstream::consumers::{
 };
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
-use crate::consumer::jetstream::stream::{StreamInfo, parse_time};
+use crate::consumer::jetstream::responses::{ConsumerConfig, ConsumerInfo, WithJson};
+use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::layout::covers;
 use crate::consumer::scheduler::Scheduler;
 use crate::service::BoxError;
@@ -45,7 +46,7 @@ pub(super) struct Durable<'a> {
     /// The consumer that keeps the backlog of a replicated interest stream until every server has its successor.
     predecessor: Option<DurableId>,
     /// The configuration of the last consumer that this node created.
-    config: Option<Value>,
+    config: Option<WithJson<ConsumerConfig>>,
     /// The partition had no unread message up to this sequence. It only keeps the removal of other partitions' messages
     /// from raising an alert, and never skips any.
     caught_up_through: u64,
@@ -82,7 +83,7 @@ impl<'a> Durable<'a> {
     }
 
     /// Rewinds the scheduler, creates a consumer that starts at its floor, and returns that consumer's state.
-    pub(super) async fn replace(&mut self) -> Result<Value, BoxError> {
+    pub(super) async fn replace(&mut self) -> Result<ConsumerInfo, BoxError> {
         let _permit = self.prepared.replacement_permits.acquire().await?;
         let mut older = self.list_older().await?;
         older.shared_sort_by(|a, b| b.cmp(a));
@@ -95,7 +96,7 @@ impl<'a> Durable<'a> {
         let created = self.create(&name, &checkpoint).await?;
 
         // All servers have the oldest consumer, and only a later check shows whether they have the new one.
-        if !self.acks_cumulatively && created["cluster"]["replicas"].is_array() {
+        if !self.acks_cumulatively && created.replicas().is_some() {
             self.predecessor = older.pop();
         }
 
@@ -110,7 +111,7 @@ impl<'a> Durable<'a> {
     }
 
     /// Deletes the predecessor, or returns why it must stay. `info` is the state of the current consumer.
-    pub(super) async fn release_predecessor(&mut self, info: &Value) -> Option<String> {
+    pub(super) async fn release_predecessor(&mut self, info: &ConsumerInfo) -> Option<String> {
         let name = self.name(self.predecessor?);
         let obstacle = reason_to_keep_predecessor(info);
 
@@ -152,7 +153,7 @@ impl<'a> Durable<'a> {
             None => self.inherit(&predecessors, &stream).await?,
             // Some servers change the creation time at a restart, but then the consumers remain.
             Some(created)
-                if (older.is_empty() && created != stream.created()) || stream.state("last_seq") < through =>
+                if (older.is_empty() && created != stream.created.text()) || stream.state.last_seq < through =>
             {
                 return Err(StreamReplaced.into());
             }
@@ -162,18 +163,18 @@ impl<'a> Durable<'a> {
         self.acks_cumulatively = stream.keeps_acked_messages();
         self.starts_at_oldest = stream.drops_unwanted_schedules();
         self.prepared.observe(&stream);
-        self.stream_created = Some(stream.created().to_owned());
+        self.stream_created = Some(stream.created.text().to_owned());
 
         Ok(())
     }
 
-    async fn inherit(&mut self, predecessors: &[Value], stream: &StreamInfo) -> Result<(), JetStreamError> {
+    async fn inherit(&mut self, predecessors: &[ConsumerInfo], stream: &StreamInfo) -> Result<(), JetStreamError> {
         let mut inherited = Checkpoint::default();
         for info in predecessors {
             inherited = inherited.union(&self.stored_checkpoint(info, stream).await?);
 
-            let delivered_at = parse_time(&info["delivered"]["last_active"]);
-            self.active_at = self.active_at.max(delivered_at).max(parse_time(&info["created"]));
+            let delivered_at = info.delivered.last_active.time();
+            self.active_at = self.active_at.max(delivered_at).max(info.created.time());
         }
 
         // On other streams, the start of the stream shows a purge.
@@ -185,26 +186,26 @@ impl<'a> Durable<'a> {
             self.report_removed(saved_checkpoint(newest).floor() + 1, purged, stream);
         }
 
-        match predecessors.iter().filter_map(|info| stored_caught_up(&info["config"])).max() {
+        match predecessors.iter().filter_map(|info| stored_caught_up(&info.config)).max() {
             Some(_) if !inherited.behind.is_empty() => self.report_removed_after(inherited.floor(), stream),
             Some(caught_up) => self.report_removed_after(inherited.through.max(caught_up), stream),
             None => self.caught_up_through = stream.removed_through(),
         }
 
-        self.partition.progress().scheduler = Scheduler::new(&inherited.truncated(stream.state("last_seq")));
+        self.partition.progress().scheduler = Scheduler::new(&inherited.truncated(stream.state.last_seq));
         Ok(())
     }
 
     /// The progress that a consumer has recorded.
-    async fn stored_checkpoint(&self, info: &Value, stream: &StreamInfo) -> Result<Checkpoint, JetStreamError> {
+    async fn stored_checkpoint(&self, info: &ConsumerInfo, stream: &StreamInfo) -> Result<Checkpoint, JetStreamError> {
         let PartitionContext { consumer, grant, .. } = self.partition;
         let saved = saved_checkpoint(info);
-        let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
+        let floor = info.ack_floor.stream_seq;
 
         // When the stream removes a delivered message, the server acknowledges it, and with it any unfinished ones
         // before it. Only a floor at a message that still exists is certainly the owner's.
-        let has_removed_any = stream.removed_through() > 0 || stream.state("num_deleted") > 0;
-        if floor > saved.floor() && info["config"]["ack_policy"] == "all" && has_removed_any {
+        let has_removed_any = stream.removed_through() > 0 || stream.state.num_deleted > 0;
+        if floor > saved.floor() && info.config.ack_policy == "all" && has_removed_any {
             let filter = self.prepared.layout.filter(grant.partition);
             let found = MessageLookup { client: &consumer.client, stream }.next_head(floor).await?;
 
@@ -216,13 +217,17 @@ impl<'a> Durable<'a> {
         Ok(saved.union(&Checkpoint::at(floor)))
     }
 
-    async fn create(&mut self, name: &str, checkpoint: &Checkpoint) -> Result<Value, BoxError> {
+    async fn create(&mut self, name: &str, checkpoint: &Checkpoint) -> Result<ConsumerInfo, BoxError> {
         let mut config = json!({
             "name": name,
             "durable_name": name,
             "filter_subject": self.prepared.layout.filter(self.partition.grant.partition),
             "deliver_policy": "all",
             "ack_policy": if self.acks_cumulatively { "all" } else { "explicit" },
+            "metadata": {
+                CHECKPOINT_KEY: json!(checkpoint).to_string(),
+                CAUGHT_UP_KEY: self.caught_up_through.to_string(),
+            },
         });
 
         if !self.starts_at_oldest {
@@ -230,7 +235,7 @@ impl<'a> Durable<'a> {
             config["opt_start_seq"] = (checkpoint.floor() + 1).into();
         }
 
-        let created = match self.consumers().create_own(self.with_progress(config, checkpoint)).await {
+        let created = match self.consumers().create_own(config).await {
             Err(error) if error.code == Some(TOO_MANY_CONSUMERS) => {
                 let remedy = "raise the stream's max_consumers, or the server's default_max_consumers";
                 return Err(format!("{error}; each partition needs two: {remedy}").into());
@@ -238,23 +243,18 @@ impl<'a> Durable<'a> {
             created => created?,
         };
 
-        self.config = Some(created["config"].clone());
+        self.config = Some(created.config.clone());
         Ok(created)
-    }
-
-    fn with_progress(&self, mut config: Value, checkpoint: &Checkpoint) -> Value {
-        config["metadata"][CHECKPOINT_KEY] = json!(checkpoint).to_string().into();
-        config["metadata"][CAUGHT_UP_KEY] = self.caught_up_through.to_string().into();
-
-        config
     }
 
     pub(super) async fn store_progress(&mut self) -> Result<(), JetStreamError> {
         // Without a consumer, nothing was handled.
-        let Some(config) = self.config.clone() else { return Ok(()) };
+        let Some(mut config) = self.config.clone() else { return Ok(()) };
 
         let checkpoint = self.partition.progress().scheduler.checkpoint();
-        let config = self.with_progress(config, &checkpoint);
+        config.set_metadata(CHECKPOINT_KEY, json!(checkpoint).to_string());
+        config.set_metadata(CAUGHT_UP_KEY, self.caught_up_through.to_string());
+
         self.consumers().update(&config).await?;
         self.config = Some(config);
 
@@ -275,17 +275,17 @@ impl<'a> Durable<'a> {
 
     /// Lets the next owner tell which removed messages this one has not read.
     async fn note_last_position(&mut self) -> Option<()> {
-        let name = self.config.as_ref()?["name"].as_str()?;
+        let name = &self.config.as_ref()?.name;
         let stream = self.partition.consumer.fetch_stream().await.ok()?;
         let info = self.consumers().info(name).await.ok()?;
 
-        if info["num_pending"] == 0 && self.partition.progress().unread == 0 {
-            self.caught_up_through = stream.state("last_seq");
+        if info.num_pending == 0 && self.partition.progress().unread == 0 {
+            self.caught_up_through = stream.state.last_seq;
         }
 
         // An unfinished message keeps the ack floor below the last delivery.
-        let is_floor_held = info["num_ack_pending"] != 0 && self.partition.progress().scheduler.backlog() > 0;
-        let delivered = info["delivered"]["stream_seq"].as_u64()?;
+        let is_floor_held = info.num_ack_pending != 0 && self.partition.progress().scheduler.backlog() > 0;
+        let delivered = info.delivered.stream_seq;
         set_stopped_at(self.config.as_mut()?, delivered.saturating_sub(is_floor_held.into()));
 
         Some(())
@@ -296,7 +296,7 @@ impl<'a> Durable<'a> {
         self.caught_up_through = self.caught_up_through.max(sequence);
 
         // After a crash, the next owner would otherwise report the removed messages. The next check retries a failure.
-        let stored = self.config.as_ref().and_then(stored_caught_up);
+        let stored = self.config.as_deref().and_then(stored_caught_up);
         if self.acks_cumulatively && stored < Some(self.prepared.removed_through.load(Ordering::Relaxed)) {
             let _ = self.store_progress().await;
         }
@@ -331,11 +331,11 @@ impl<'a> Durable<'a> {
     }
 }
 
-fn saved_checkpoint(info: &Value) -> Checkpoint {
-    let text = info["config"]["metadata"][CHECKPOINT_KEY].as_str();
+fn saved_checkpoint(info: &ConsumerInfo) -> Checkpoint {
+    let text = info.config.metadata.get(CHECKPOINT_KEY);
     text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
-fn stored_caught_up(config: &Value) -> Option<u64> {
-    config["metadata"][CAUGHT_UP_KEY].as_str()?.parse().ok()
+fn stored_caught_up(config: &ConsumerConfig) -> Option<u64> {
+    config.metadata.get(CAUGHT_UP_KEY)?.parse().ok()
 }

@@ -23,7 +23,7 @@ pub(super) async fn check(partition: &PartitionContext) -> Result<(), BoxError> 
 
     let known: Option<StreamIdentity> = consumer.bucket.read(IDENTITY_KEY).await?;
     let stream = consumer.fetch_stream().await?;
-    let current = StreamIdentity { stream: stream.name.clone(), created: stream.created().to_owned() };
+    let current = StreamIdentity { stream: stream.name.clone(), created: stream.created.text().to_owned() };
 
     let names = consumer.consumers().names().await?;
     let mut own_consumers = names.iter().filter_map(|name| DurableId::parse(name, &consumer.ring));

@@ -4,7 +4,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
 use super::durable::Durable;
@@ -13,7 +12,7 @@ use crate::connect::PullInbox;
 use crate::consumer::checkpoint::{LaneId, lane_of};
 use crate::consumer::context::PartitionContext;
 use crate::consumer::jetstream::consumers::describe_pause;
-use crate::consumer::jetstream::stream::parse_time;
+use crate::consumer::jetstream::responses::ConsumerInfo;
 use crate::consumer::pull::{PulledMessage, Puller};
 use crate::consumer::scheduler::BUFFERED_WEIGHT_MAX;
 
@@ -55,7 +54,7 @@ impl Drop for ConsumerReader<'_> {
 }
 
 impl<'a> ConsumerReader<'a> {
-    pub(super) fn new(durable: &Durable<'a>, created: &Value, inbox: PullInbox) -> Self {
+    pub(super) fn new(durable: &Durable<'a>, created: &ConsumerInfo, inbox: PullInbox) -> Self {
         let partition = durable.partition;
         let known_through = partition.progress().scheduler.through();
 
@@ -211,11 +210,11 @@ impl<'a> ConsumerReader<'a> {
         if was_interrupted || self.puller.unread > 0 {
             durable.report_if_overtaken().await;
         } else {
-            durable.active_at = parse_time(&info["ts"]);
+            durable.active_at = info.ts.time();
             durable.record_caught_up(stream_end).await;
         }
 
-        let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
+        let floor = info.ack_floor.stream_seq;
 
         // The next owner would ignore such a floor, and a new consumer stores the progress instead.
         if self.acks_cumulatively && expected_floor > 0 && floor > self.acked {

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use super::suitability::{PREPARED_KEY, check_limit_can_change, consumers_needed, is_within_limit};
 use crate::connect::{Connection, ServerVersion, StreamClient};
 use crate::consumer::error::ConsumerError;
-use crate::consumer::jetstream::stream::{StreamInfo, items};
+use crate::consumer::jetstream::responses::{Discard, Page};
+use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::layout::{KeyPattern, SubjectLayout, covers};
 use crate::types::PartitionCount;
 
@@ -86,7 +87,7 @@ impl StreamSetup {
         let layout = target.as_ref().and_then(|target| target.layout().ok());
         let current = layout.as_ref().and_then(|layout| PartitionCount::new(layout.partitions.try_into().ok()?));
         let partitions = self.partitions.or(current).unwrap_or(PartitionCount::DEFAULT);
-        let config = target.as_ref().map_or_else(|| json!({ "name": stream }), |target| target.config().clone());
+        let config = target.as_ref().map_or_else(|| json!({ "name": stream }), |target| target.config.json().clone());
         let mut plan = StreamPlan {
             client,
             stream,
@@ -101,9 +102,12 @@ impl StreamSetup {
             pattern.as_ref().ok().and_then(|pattern| SubjectLayout::parse(&pattern.destination(partitions)).ok());
         let is_partitioned = current == Some(partitions) && (self.subject.is_none() || layout == wanted);
 
+        let mirrored = target.as_ref().and_then(|target| target.config.mirror.as_ref());
+        let mirrors_origin = mirrored.is_some_and(|mirrored| mirrored.name == self.stream);
+
         match &target {
             None => plan.create_mirror(&origin, &pattern?)?,
-            Some(_) if self.mirror.is_some() && !(is_partitioned && plan.config["mirror"]["name"] == *self.stream) => {
+            Some(_) if self.mirror.is_some() && !(is_partitioned && mirrors_origin) => {
                 let problem = format!("stream {} already exists with other settings", plan.stream);
                 return Err(ConsumerError::unsuitable(problem, "give --into another name"));
             }
@@ -122,8 +126,8 @@ impl StreamSetup {
 
         plan.config["metadata"][PREPARED_KEY] = "true".into();
 
-        let needed = target.as_ref().map_or(0, |target| target.state("consumer_count")) + consumers_needed(partitions);
-        let limit = target.as_ref().and_then(StreamInfo::max_consumers);
+        let needed = target.as_ref().map_or(0, |target| target.state.consumer_count) + consumers_needed(partitions);
+        let limit = target.as_ref().and_then(|target| target.config.max_consumers.get());
         if !is_within_limit(&plan.client, needed, limit, origin.account_max_consumers(&plan.client).await?)? {
             if !plan.is_new {
                 check_limit_can_change(&plan.client, &plan.stream, needed)?;
@@ -164,18 +168,18 @@ async fn reject_if_copied(client: &StreamClient, name: &str) -> Result<(), Consu
 
     loop {
         // This user may not be allowed to list streams. The plan's warning then has to suffice.
-        let page = client.call("STREAM.LIST", json!({ "offset": offset })).await.unwrap_or_default();
-        let configs = Vec::from_iter(items(&page["streams"]).map(|stream| &stream["config"]));
+        let page: Page<StreamInfo> = client.query("STREAM.LIST", json!({ "offset": offset })).await.unwrap_or_default();
 
-        for config in &configs {
-            if items(&config["sources"]).chain(config.get("mirror")).any(|origin| origin["name"] == name) {
-                let problem = format!("stream {} copies {name}, and relies on its current subjects", config["name"]);
+        for stream in &page.items {
+            if stream.origins().any(|origin| origin.name == name) {
+                let quoted = json!(stream.config.name);
+                let problem = format!("stream {quoted} copies {name}, and relies on its current subjects");
                 return Err(ConsumerError::unsuitable(problem, "consume the stream as it is, or add --into"));
             }
         }
 
-        offset += configs.len() as u64;
-        if configs.is_empty() || Some(offset) >= page["total"].as_u64() {
+        offset += page.items.len();
+        if page.items.is_empty() || offset >= page.total {
             return Ok(());
         }
     }
@@ -209,14 +213,14 @@ impl StreamPlan {
 
         self.warnings.push(format!("if {} is recreated, its mirror must be recreated too", origin.name));
 
-        let drops_old = origin.config()["retention"] == "limits" && origin.config()["discard"] == "old";
+        let drops_old = origin.keeps_acked_messages() && origin.config.discard == Discard::Old;
         let mut settings = MIRRORED_SETTINGS.to_vec();
         if drops_old {
             settings.extend(SIZE_LIMITS);
         }
 
         for setting in settings {
-            if let Some(value) = origin.config().get(setting) {
+            if let Some(value) = origin.config.json().get(setting) {
                 self.config[setting] = value.clone();
             }
         }
@@ -232,7 +236,7 @@ impl StreamPlan {
             self.changes.push(format!("leave {} without a size limit; it also keeps handled messages", self.stream));
         }
 
-        if origin.config()["retention"] != "limits" {
+        if !origin.keeps_acked_messages() {
             self.changes.push(format!("let {} delete the mirrored messages, as it does for any consumer", origin.name));
         }
 

@@ -36,6 +36,6 @@ impl PreparedStream {
     pub(in crate::consumer) fn observe(&self, stream: &StreamInfo) {
         self.keeps_acked_messages.store(stream.keeps_acked_messages(), Ordering::Relaxed);
         self.removed_through.store(stream.removed_through(), Ordering::Relaxed);
-        self.last_sequence.store(stream.state("last_seq"), Ordering::Relaxed);
+        self.last_sequence.store(stream.state.last_seq, Ordering::Relaxed);
     }
 }

@@ -1,14 +1,13 @@
 //! Checks that a ring can read all messages of a stream by partition, and names the remedy if it cannot.
 
-use serde_json::Value;
-
 use crate::connect::{ServerVersion, StreamClient};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS};
 use crate::consumer::jetstream::fitness::{StreamRole, check_possible};
 use crate::consumer::jetstream::lookup::{LOOKUP_PREFIX, MessageLookup};
 use crate::consumer::jetstream::names::DurableId;
-use crate::consumer::jetstream::stream::{StreamInfo, items, shell_word};
+use crate::consumer::jetstream::responses::TransformConfig;
+use crate::consumer::jetstream::stream::{StreamInfo, shell_word};
 use crate::consumer::layout::{KeyPattern, SubjectLayout, covers};
 use crate::types::{PartitionCount, RingName, server_partition};
 
@@ -29,7 +28,7 @@ pub(super) fn consumers_needed(partitions: PartitionCount) -> u64 {
 
 impl StreamInfo {
     pub(in crate::consumer) fn is_marked_prepared(&self) -> bool {
-        self.config()["metadata"][PREPARED_KEY].is_string()
+        self.config.metadata.get(PREPARED_KEY).is_some()
     }
 
     pub(in crate::consumer) fn check_unchanged(&self, layout: &SubjectLayout) -> Result<(), String> {
@@ -47,41 +46,37 @@ impl StreamInfo {
         let obstacles = [
             (self.is_work_queue(), "has work-queue retention"),
             (self.origins().next().is_some(), "copies another stream"),
-            (self.config()["republish"].is_object(), "republishes messages, which a new subject transform would stop"),
+            (self.config.republish.is_some(), "republishes messages, which a new subject transform would stop"),
             (self.has_other_transform(), "has a subject transform, which a new one would replace"),
-            (self.state("messages") > 0, "holds messages, which a new subject transform would not partition"),
-            (self.state("consumer_count") > 0, "has consumers, which rely on its current subjects"),
+            (self.state.messages > 0, "holds messages, which a new subject transform would not partition"),
+            (self.state.consumer_count > 0, "has consumers, which rely on its current subjects"),
         ];
 
         obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle))
     }
 
     fn has_other_transform(&self) -> bool {
-        let destination = self.config()["subject_transform"]["dest"].as_str();
-        destination.is_some_and(|destination| SubjectLayout::parse(destination).is_err())
+        self.config.subject_transform.as_ref().is_some_and(|own| SubjectLayout::parse(&own.dest).is_err())
     }
 
     /// The layout that all new messages get. The error completes the sentence "the stream …".
     pub(in crate::consumer) fn layout(&self) -> Result<SubjectLayout, String> {
-        let own = self.config().get("subject_transform");
         let mut inputs = self.subjects();
-        let transforms = Vec::from_iter(self.transforms());
 
         for origin in self.origins() {
-            if items(&origin["subject_transforms"]).next().is_none() {
-                inputs.push(origin["filter_subject"].as_str().unwrap_or(">"));
+            if origin.subject_transforms.is_empty() {
+                inputs.push(origin.filter_subject.as_deref().unwrap_or(">"));
             }
         }
 
-        let destination =
-            transforms.first().and_then(|first| first["dest"].as_str()).ok_or("has no subject transform")?;
-        if transforms.iter().any(|transform| transform["dest"] != destination) {
+        let destination = &self.transforms().next().ok_or("has no subject transform")?.dest;
+        if self.transforms().any(|transform| transform.dest != *destination) {
             return Err("has subject transforms with different destinations".to_owned());
         }
 
         let layout =
             SubjectLayout::parse(destination).map_err(|problem| format!("has a subject transform that {problem}"))?;
-        let source = own.and_then(|own| own["src"].as_str()).unwrap_or_default();
+        let source = self.config.subject_transform.as_ref().map_or("", |own| &own.src);
         match inputs.iter().find(|input| !covers(source, input)) {
             Some(input) => Err(format!("accepts {input}, but its subject transform does not match all such subjects")),
             None => Ok(layout),
@@ -99,12 +94,12 @@ impl StreamInfo {
 
     /// The stored subjects, if a transform changes them.
     pub(super) fn transformed_pattern(&self) -> Option<KeyPattern> {
-        KeyPattern::of_destination(self.transforms().next()?["dest"].as_str()?)
+        KeyPattern::of_destination(&self.transforms().next()?.dest)
     }
 
-    fn transforms(&self) -> impl Iterator<Item = &Value> {
-        let of_origins = self.origins().flat_map(|origin| items(&origin["subject_transforms"]));
-        self.config().get("subject_transform").into_iter().chain(of_origins)
+    fn transforms(&self) -> impl Iterator<Item = &TransformConfig> {
+        let of_origins = self.origins().flat_map(|origin| &origin.subject_transforms);
+        self.config.subject_transform.iter().chain(of_origins)
     }
 
     /// The command that partitions this stream, or a mirror of it.
@@ -126,7 +121,7 @@ impl StreamInfo {
     }
 
     async fn oldest_subject(&self, client: &StreamClient) -> Result<Option<String>, ConsumerError> {
-        if self.state("messages") == 0 {
+        if self.state.messages == 0 {
             return Ok(None);
         }
 
@@ -190,7 +185,8 @@ impl StreamInfo {
         let others = names.iter().filter(is_foreign).count() as u64;
         let needed = others + consumers_needed(partitions);
 
-        if is_within_limit(client, needed, self.max_consumers(), self.account_max_consumers(client).await?)? {
+        let of_account = self.account_max_consumers(client).await?;
+        if is_within_limit(client, needed, self.config.max_consumers.get(), of_account)? {
             return Ok(());
         }
 

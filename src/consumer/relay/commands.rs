@@ -87,7 +87,7 @@ async fn replay(relay: &RelayContext, position: StartPosition) -> Result<u64, Co
 
     let lookup = MessageLookup { client: &relay.stream.consumer.client, stream: &stream };
     let after = lookup.sequence_before(position).await?;
-    relay.window().replay(after, stream.state("num_deleted"));
+    relay.window().replay(after, stream.state.num_deleted);
 
     Ok(after + 1)
 }
@@ -117,7 +117,7 @@ async fn skip_to(relay: &RelayContext, position: StartPosition) -> Result<u64, C
     let first = window.oldest_unfinished();
 
     if first <= last {
-        window.give_up_through(last, stream.state_nanos("last_ts"));
+        window.give_up_through(last, stream.state.last_ts.nanos());
         tracing::warn!(
             stream = stream.name,
             first,

@@ -9,6 +9,7 @@ use super::record::RelayRecord;
 use crate::connect::JetStreamError;
 use crate::consumer::jetstream::consumers::{ConsumerApi, purged_since_stop, set_stopped_at};
 use crate::consumer::jetstream::names::{DurableId, RELAY_LABEL};
+use crate::consumer::jetstream::responses::{ConsumerConfig, WithJson};
 use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::layout::{common_pattern, covers};
 use crate::types::RingName;
@@ -39,13 +40,17 @@ impl RelayConsumers<'_> {
         let Some(id) = self.list().await?.into_iter().max() else { return Ok(None) };
         let info = self.api.info(&id.name(self.ring, RELAY_LABEL)).await?;
 
-        Ok(info["config"]["metadata"][SUMMARY_KEY].as_str().and_then(|text| serde_json::from_str(text).ok()))
+        Ok(info.config.metadata.get(SUMMARY_KEY).and_then(|text| serde_json::from_str(text).ok()))
     }
 
     /// Does nothing if the consumer with this configuration has the summary already.
-    pub(super) async fn write_summary(self, config: &mut Value, summary: &RelayRecord) -> Result<(), JetStreamError> {
+    pub(super) async fn write_summary(
+        self,
+        config: &mut WithJson<ConsumerConfig>,
+        summary: &RelayRecord,
+    ) -> Result<(), JetStreamError> {
         let mut updated = config.clone();
-        updated["metadata"][SUMMARY_KEY] = json!(summary).to_string().into();
+        updated.set_metadata(SUMMARY_KEY, json!(summary).to_string());
 
         if updated != *config {
             self.api.update(&updated).await?;
@@ -56,9 +61,9 @@ impl RelayConsumers<'_> {
     }
 
     /// Lets `purged_through` detect a purge from now on.
-    pub(super) async fn mark_stopped(self, config: &mut Value) -> Result<(), JetStreamError> {
-        let info = self.api.info(config["name"].as_str().unwrap_or_default()).await?;
-        set_stopped_at(config, info["delivered"]["stream_seq"].as_u64().unwrap_or_default());
+    pub(super) async fn mark_stopped(self, config: &mut WithJson<ConsumerConfig>) -> Result<(), JetStreamError> {
+        let info = self.api.info(&config.name).await?;
+        set_stopped_at(config, info.delivered.stream_seq);
 
         self.api.update(config).await
     }

@@ -17,6 +17,8 @@ use crate::consumer::options::StartPosition;
 use crate::types::RingName;
 
 const FIRST_ID: DurableId = DurableId { ring: 0, epoch: 0, serial: 0 };
+/// On an interest stream, each relay creates its consumer before it deletes the previous one.
+const CONSUMERS_PER_RING: u64 = 2;
 const WORK_QUEUE_TAKEN: [u64; 2] = [10099, 10100];
 const OVERLAPPING_FILTERS: u64 = 10138;
 
@@ -57,20 +59,23 @@ impl<'a> Enrolment<'a> {
         let ConsumerApi { client, .. } = self.consumers.api;
         self.check(stream, position).await?;
 
+        // The ring treats everything up to and including `start` as finished.
         let start = MessageLookup { client, stream }.sequence_before(position).await?;
+        let first_sequence = start + 1;
+
         let mut record = RelayRecord {
             selection,
             partition_token,
-            created: stream.created().to_owned(),
+            created: stream.created.text().to_owned(),
             start,
             through: start,
-            newest_nanos: stream.state_nanos("last_ts"),
+            newest_nanos: stream.state.last_ts.nanos(),
             expected_gaps: gaps_after(start, 0, stream),
             cuts: Vec::from_iter(cut_at_creation(stream)),
             ..RelayRecord::default()
         };
 
-        let config = self.consumers.config(FIRST_ID, stream, start + 1, &record);
+        let config = self.consumers.config(FIRST_ID, stream, first_sequence, &record);
         let mut created = match self.consumers.api.create(config).await {
             Ok(created) => created,
             // Another node was first. The caller retries, and finds its record.
@@ -80,8 +85,8 @@ impl<'a> Enrolment<'a> {
 
         // Messages may have been removed until the consumer existed.
         let stream = StreamInfo::fetch(client, &stream.name).await?;
-        record.expected_gaps = gaps_after(start, created["num_pending"].as_u64().unwrap_or_default(), &stream);
-        self.consumers.write_summary(&mut created["config"], &record).await?;
+        record.expected_gaps = gaps_after(start, created.num_pending, &stream);
+        self.consumers.write_summary(&mut created.config, &record).await?;
 
         Ok(record)
     }
@@ -95,8 +100,9 @@ impl<'a> Enrolment<'a> {
 
         // Its backlog would be deleted between one relay's consumer and the next.
         if stream.has_interest_retention() {
-            let limit = stream.max_consumers().or(stream.account_max_consumers(self.consumers.api.client).await?);
-            let needed = stream.state("consumer_count") + 2;
+            let of_account = stream.account_max_consumers(self.consumers.api.client).await?;
+            let limit = stream.config.max_consumers.get().or(of_account);
+            let needed = stream.state.consumer_count + CONSUMERS_PER_RING;
 
             if limit.is_some_and(|limit| limit < needed) {
                 let problem =
@@ -125,18 +131,29 @@ impl<'a> Enrolment<'a> {
 /// Marks all messages that are older than this stream as those of another one, which an operator may restore. It
 /// changes no position. A mirror's messages can be of any age.
 fn cut_at_creation(stream: &StreamInfo) -> Option<StreamCut> {
-    let first_nanos = if stream.state("messages") > 0 { stream.state_nanos("first_ts") } else { u64::MAX };
-    let before_nanos = first_nanos.min(stream.created_nanos());
+    let mut before_nanos = stream.created.nanos();
+
+    // A restored stream has messages of its own from before its creation.
+    if stream.state.messages > 0 {
+        before_nanos = before_nanos.min(stream.state.first_ts.nanos());
+    }
 
     (!stream.is_mirror()).then_some(StreamCut { generation: 0, after: 0, before_nanos })
 }
 
 /// An upper bound on the removed messages after `start`, given that at least `present` exist.
 fn gaps_after(start: u64, present: u64, stream: &StreamInfo) -> ExpectedGaps {
-    let through = stream.state("last_seq");
-    let removed = stream.state("num_deleted") + stream.removed_through().saturating_sub(start);
+    let through = stream.state.last_seq;
 
-    ExpectedGaps { through, count: removed.min(through.saturating_sub(start + present)), passed: 0 }
+    // The server's count of deletions may include some before `start`.
+    let removed_at_front = stream.removed_through().saturating_sub(start);
+    let removed_at_most = removed_at_front + stream.state.num_deleted;
+
+    // With a filter, `present` leaves out the messages of other subjects.
+    let sequences_after_start = through.saturating_sub(start);
+    let absent_at_most = sequences_after_start.saturating_sub(present);
+
+    ExpectedGaps { through, count: removed_at_most.min(absent_at_most), passed: 0 }
 }
 
 fn explain_rejection(stream: &StreamInfo, error: JetStreamError) -> ConsumerError {

@@ -10,7 +10,8 @@ use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::context::{Context, CreateStreamError, CreateStreamErrorKind};
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream::{Config, ConsumerError, ConsumerErrorKind, Info, Stream};
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use crate::connect::{ServerVersion, parse_version};
 
@@ -66,16 +67,21 @@ pub(super) async fn lift_default(jetstream: &Context, stream: &str) {
     }
 }
 
-/// Edits the configuration as JSON, because the client's type would drop the settings that it does not know.
-async fn update(jetstream: &Context, stream: &str) -> Result<(), async_nats::Error> {
-    let mut info = request(jetstream, format!("STREAM.INFO.{stream}"), &serde_json::json!({})).await?;
-    let config = info.get_mut("config").and_then(Value::as_object_mut).ok_or("the stream has no configuration")?;
-    config.insert("max_consumers".to_owned(), CONSUMERS_MAX.into());
-
-    request(jetstream, format!("STREAM.UPDATE.{stream}"), &info["config"]).await.map(drop)
+/// The configuration stays JSON, because the client's type would drop the settings that it does not know.
+#[derive(Deserialize)]
+struct RawInfo {
+    config: Option<Map<String, Value>>,
 }
 
-async fn request(jetstream: &Context, subject: String, body: &Value) -> Result<Value, async_nats::Error> {
+async fn update(jetstream: &Context, stream: &str) -> Result<(), async_nats::Error> {
+    let info = request(jetstream, format!("STREAM.INFO.{stream}"), &serde_json::json!({})).await?;
+    let mut config = info.config.ok_or("the stream has no configuration")?;
+    config.insert("max_consumers".to_owned(), CONSUMERS_MAX.into());
+
+    request(jetstream, format!("STREAM.UPDATE.{stream}"), &config.into()).await.map(drop)
+}
+
+async fn request(jetstream: &Context, subject: String, body: &Value) -> Result<RawInfo, async_nats::Error> {
     match jetstream.request(subject, body).await? {
         Response::Ok(response) => Ok(response),
         Response::Err { error } => Err(error.into()),

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
 use crate::consumer::jetstream::consumers::describe_pause;
+use crate::consumer::jetstream::responses::ConsumerInfo;
 use crate::consumer::monitor::stall::StallTimer;
 use crate::consumer::relay::shared::RelayContext;
 use crate::consumer::scheduler::BUFFERED_WEIGHT_MAX;
@@ -19,12 +18,11 @@ pub(super) struct IntakeCheck {
 
 impl IntakeCheck {
     /// `info` is the state of the relay's consumer, which has delivered this many `schedules`.
-    pub(super) fn obstacle(&mut self, relay: &RelayContext, info: &Value, schedules: u64) -> Option<String> {
+    pub(super) fn obstacle(&mut self, relay: &RelayContext, info: &ConsumerInfo, schedules: u64) -> Option<String> {
         let consumer = &relay.stream.consumer;
         let window = relay.window();
 
-        let ack_limit = info["config"]["max_ack_pending"].as_u64().filter(|limit| *limit > 0);
-        let ack_limit = ack_limit.filter(|limit| info["num_ack_pending"].as_u64() >= Some(*limit));
+        let ack_limit = info.config.max_ack_pending.get().filter(|limit| info.num_ack_pending >= *limit);
 
         let is_at_limit = (!window.has_room() || ack_limit.is_some()) && !window.head().is_paused;
         let is_stalled = self.stall.observe(consumer.clock.now(), is_at_limit, window.finished) >= STALL_MIN;

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{StreamExt, stream};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::durable::is_filtered_by_server;
@@ -20,7 +20,10 @@ use super::shared::RelayContext;
 use crate::consumer::jetstream::consumers::{TOO_MANY_CONSUMERS, reason_to_keep_predecessor};
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
-use crate::consumer::jetstream::stream::{StreamInfo, unix_nanos};
+use crate::consumer::jetstream::responses::{
+    ConsumerConfig, ConsumerInfo, ConsumerLimits, Retention, SequenceInfo, WithJson,
+};
+use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::letters::format::original_of;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
 use crate::service::BoxError;
@@ -45,7 +48,7 @@ pub(super) struct RelaySource<'a> {
     /// The name to use next. None is used twice, because a request that timed out may still be executed.
     next_id: DurableId,
     /// The configuration of the current consumer.
-    config: Value,
+    config: Option<WithJson<ConsumerConfig>>,
     failed_fetches: u32,
     intake: IntakeCheck,
 }
@@ -57,14 +60,14 @@ struct OpenConsumer<'a> {
     has_predecessor: bool,
     needs_acks: bool,
     /// These four are as of the consumer's creation.
-    stream_settings: Value,
+    stream_settings: StreamSettings,
     rewinds: u64,
     first_wanted: u64,
     connects: u64,
     /// Schedules are never acknowledged, because the stream would then delete them.
     schedules: u64,
     /// The server's ack floor, if it lacked acknowledgements at the last check.
-    suspect_floor: Option<Value>,
+    suspect_floor: Option<SequenceInfo>,
 }
 
 impl<'a> RelaySource<'a> {
@@ -72,7 +75,7 @@ impl<'a> RelaySource<'a> {
         Self {
             relay,
             next_id: DurableId::first_of(&relay.grant.token),
-            config: Value::Null,
+            config: None,
             failed_fetches: 0,
             intake: IntakeCheck::default(),
         }
@@ -165,7 +168,7 @@ impl<'a> RelaySource<'a> {
         };
 
         let current = context.fetch_stream().await?;
-        if current.created() != stream.created() {
+        if current.created != stream.created {
             return Err("the stream has just been recreated".into());
         }
 
@@ -174,12 +177,12 @@ impl<'a> RelaySource<'a> {
         }
 
         // Only a later check shows whether every server of a cluster has the new consumer.
-        let is_replicated = stream.config()["num_replicas"].as_u64() > Some(1);
+        let is_replicated = stream.config.num_replicas > 1;
         if !is_replicated {
             consumers.delete(retained.as_slice()).await?;
         }
 
-        self.config = created["config"].clone();
+        self.config = Some(created.config.clone());
         relay.window().is_filtered = is_filtered;
         self.report_if_overtaken(&stream);
 
@@ -202,7 +205,7 @@ impl<'a> RelaySource<'a> {
         let through = self.relay.window().head().through;
 
         if stream.has_interest_retention() && stream.may_have_removed_after(through) {
-            self.report_removed_through(stream.state("last_seq"), stream);
+            self.report_removed_through(stream.state.last_seq, stream);
         }
     }
 
@@ -261,8 +264,8 @@ impl<'a> RelaySource<'a> {
 
         // Reading one message again reveals a rollback that happens before the consumer exists.
         let last_read = self.relay.window().head().through.max(1);
-        let wanted = wanted.min(last_read).min(stream.state("last_seq") + 1);
-        if stream.is_work_queue() || stream.state_nanos("last_ts") <= newest_nanos {
+        let wanted = wanted.min(last_read).min(stream.state.last_seq + 1);
+        if stream.is_work_queue() || stream.state.last_ts.nanos() <= newest_nanos {
             return Ok(wanted);
         }
 
@@ -366,7 +369,7 @@ impl<'a> RelaySource<'a> {
     /// Compares the stream and the consumer with the window.
     async fn check(&mut self, consumer: &mut OpenConsumer<'_>, stream: &StreamInfo) -> Result<(), BoxError> {
         let read_through = consumer.puller.last_sequence;
-        let last = stream.state("last_seq");
+        let last = stream.state.last_seq;
         self.relay.removal_causes.send_replace(stream.removal_causes());
 
         let checked = consumer.puller.check().await;
@@ -398,15 +401,15 @@ impl<'a> RelaySource<'a> {
         self.relay.read_problem.send_replace(describe_rollback(stream, consumer.first_wanted).or(stopped).or(obstacle));
 
         let is_caught_up = consumer.puller.unread == 0 && self.ends_in_gap(stream).await;
-        let passed = if is_caught_up { last } else { info["delivered"]["stream_seq"].as_u64().unwrap_or_default() };
+        let passed = if is_caught_up { last } else { info.delivered.stream_seq };
 
         let mut window = self.relay.window();
         if window.rewinds == consumer.rewinds {
             window.skip_to(passed.max(stream.removed_through()).min(last));
         }
 
-        if window.is_filtered && consumer.puller.unread == 0 && stream.has_limit("max_age") {
-            window.set_caught_up(unix_nanos(stream.server_time()));
+        if window.is_filtered && consumer.puller.unread == 0 && stream.config.max_age.is_set() {
+            window.set_caught_up(stream.ts.nanos());
         }
 
         let unacked = (window.held_count() + window.output.ack_subjects.len()) as u64 + consumer.schedules;
@@ -417,7 +420,7 @@ impl<'a> RelaySource<'a> {
     /// the server's count of waiting messages is no proof.
     async fn ends_in_gap(&self, stream: &StreamInfo) -> bool {
         let wanted = self.relay.window().next_wanted();
-        if self.relay.window().is_filtered || wanted > stream.state("last_seq") || stream.state("num_deleted") == 0 {
+        if self.relay.window().is_filtered || wanted > stream.state.last_seq || stream.state.num_deleted == 0 {
             return false;
         }
 
@@ -461,26 +464,39 @@ impl<'a> RelaySource<'a> {
     pub(super) async fn write_summary(&mut self) {
         let summary = self.relay.window().to_record().summary();
 
-        if !self.config.is_null() {
-            let _ = self.relay.stream.consumers().write_summary(&mut self.config, &summary).await;
+        if let Some(config) = &mut self.config {
+            let _ = self.relay.stream.consumers().write_summary(config, &summary).await;
         }
     }
 
     /// Call this after the last acknowledgement.
     pub(super) async fn mark_stopped(&mut self) {
-        if !self.config.is_null() && self.relay.window().is_filtered {
-            let _ = self.relay.stream.consumers().mark_stopped(&mut self.config).await;
+        if let Some(config) = &mut self.config
+            && self.relay.window().is_filtered
+        {
+            let _ = self.relay.stream.consumers().mark_stopped(config).await;
         }
     }
 }
 
 /// The settings that a consumer depends on.
-fn settings_of(stream: &StreamInfo) -> Value {
-    json!([stream.config()["retention"], stream.config()["consumer_limits"], stream.allows_wider_filter()])
+#[derive(PartialEq)]
+struct StreamSettings {
+    retention: Retention,
+    consumer_limits: WithJson<ConsumerLimits>,
+    allows_wider_filter: bool,
+}
+
+fn settings_of(stream: &StreamInfo) -> StreamSettings {
+    StreamSettings {
+        retention: stream.config.retention,
+        consumer_limits: stream.config.consumer_limits.clone(),
+        allows_wider_filter: stream.allows_wider_filter(),
+    }
 }
 
 fn describe_rollback(stream: &StreamInfo, first_wanted: u64) -> Option<String> {
-    let last = stream.state("last_seq");
+    let last = stream.state.last_seq;
     let gone = format!("any earlier messages from sequence {first_wanted} on are gone");
 
     (last + 1 < first_wanted)
@@ -488,9 +504,9 @@ fn describe_rollback(stream: &StreamInfo, first_wanted: u64) -> Option<String> {
 }
 
 /// Fails if the server waits for more than the `unacked` messages at two checks, and its floor has not moved.
-fn check_acks(consumer: &mut OpenConsumer<'_>, info: &Value, unacked: u64) -> Result<(), BoxError> {
-    let lacks_acks = info["num_ack_pending"].as_u64() > Some(unacked);
-    let floor = lacks_acks.then(|| info["ack_floor"].clone());
+fn check_acks(consumer: &mut OpenConsumer<'_>, info: &ConsumerInfo, unacked: u64) -> Result<(), BoxError> {
+    let lacks_acks = info.num_ack_pending > unacked;
+    let floor = lacks_acks.then(|| info.ack_floor.clone());
 
     if std::mem::replace(&mut consumer.suspect_floor, floor) == consumer.suspect_floor && lacks_acks {
         return Err("acknowledgements were lost".into());

@@ -3,6 +3,15 @@
 //! A full reply is recorded like any other reply, so a retry gets all of it, from any owner. The ring's messages have
 //! no headers, so a call carries its caller's headers in a parameter of the operation. A call with that parameter, or
 //! from a plain client, takes a full reply. Any other gets only the body, or the rejection.
+//!
+//! Replies are stored, and both forms pass between releases, so these bytes must not change:
+//!
+//! ```text
+//! operation = name [ HEADERS_PARAMETER headers ]
+//! reply     = body | REPLY_PREFIX envelope((head, rejection), body)
+//! ```
+//!
+//! The two kinds of reply cannot be confused, because `FullReply::escape` wraps a body that starts with the prefix.
 
 use bytes::Bytes;
 
@@ -11,7 +20,7 @@ use crate::service::{CallerHeaders, Form, Request, ResponseHead, ServiceError};
 
 /// Announced by a node that understands full replies.
 pub(crate) const FULL_REPLIES: &str = "full-replies";
-/// Starts a full reply. The random part tells it from a handler's own bytes.
+/// Starts a full reply. The random part makes it unlikely that a handler's body needs escaping.
 const REPLY_PREFIX: &[u8] = b"\0nats-ring reply 5e0b7c41a9d34f62\n";
 const HEADERS_PARAMETER: &str = ";headers=";
 
@@ -41,9 +50,12 @@ impl FullReply {
 
     /// The rejection that a recorded reply stands for, if any.
     pub(super) fn rejection_in(reply: &[u8]) -> Option<ServiceError> {
-        let copy = reply.starts_with(REPLY_PREFIX).then(|| Bytes::copy_from_slice(reply))?;
+        // Most replies are only a body, and need no copy.
+        if !reply.starts_with(REPLY_PREFIX) {
+            return None;
+        }
 
-        Self::decode(&copy)?.rejection
+        Self::decode(&Bytes::copy_from_slice(reply))?.rejection
     }
 
     /// Wraps a handler's reply if it could be taken for a full reply.

@@ -46,8 +46,24 @@ struct AdmittedPartition<'a> {
     wait: Option<ReplicaWait>,
 }
 
-/// The executed commands of one key, with their positions in the batch.
-type KeyCommands<'a> = Vec<(usize, &'a BatchItem<'a>)>;
+/// A command that has been executed here.
+struct ExecutedCommand<'a> {
+    /// Its position in the batch.
+    index: usize,
+    item: &'a BatchItem<'a>,
+}
+
+/// The executed commands of one key, in order.
+type KeyCommands<'a> = Vec<ExecutedCommand<'a>>;
+
+/// The command has had no effect here, and is left to the router.
+struct MustRoute;
+
+/// Why a command has no result in the buffer.
+enum NoResult {
+    Declined,
+    Rejected(ServiceError),
+}
 
 /// The commands of a batch that have been executed here.
 pub(super) struct LocalBatch<'a> {
@@ -59,8 +75,8 @@ pub(super) struct LocalBatch<'a> {
     /// The keys with a command that may wait or be retried. A later one on such a key is routed, because it must not
     /// execute if the first fails. `None` if the batch only reads.
     waiting_keys: Option<HashSet<&'a [u8], foldhash::fast::RandomState>>,
-    executed: Vec<(usize, &'a BatchItem<'a>)>,
-    /// Sorted by position.
+    executed: Vec<ExecutedCommand<'a>>,
+    /// Sorted by `ExecutedCommand::index`. Kept apart, as are the rejections, so that commands without one stay small.
     request_ids: Vec<(usize, RequestId)>,
     rejections: BTreeMap<usize, ServiceError>,
     near_guards: Vec<NearRequestGuard<'a>>,
@@ -145,10 +161,10 @@ impl<'a> LocalBatch<'a> {
         }
 
         let mut unconfirmed = self.take_unconfirmed(&failures);
-        let discarded = unconfirmed.values().flatten().map(|(index, _)| *index).collect();
+        let discarded = unconfirmed.values().flatten().map(|executed| executed.index).collect();
         self.observe();
 
-        unconfirmed.retain(|_, commands| commands.iter().any(|(_, item)| !item.command.is_read_only()));
+        unconfirmed.retain(|_, commands| commands.iter().any(|executed| !executed.item.command.is_read_only()));
         let mut retries = Vec::new();
         for (key, commands) in &unconfirmed {
             retries.push(self.retry_key(commands, &failures[&self.node.router.partition(key)]));
@@ -180,7 +196,7 @@ impl<'a> LocalBatch<'a> {
 
             if let Some(partition) = &mut partitions[*position as usize - 1]
                 && partition.is_open
-                && self.execute(partition, index, item, results).is_none()
+                && let Err(MustRoute) = self.execute(partition, index, item, results)
             {
                 partition.is_open = false;
             }
@@ -190,7 +206,7 @@ impl<'a> LocalBatch<'a> {
         partitions
     }
 
-    /// Returns `None` if the command must be routed.
+    /// Executes one command, and records its result or its rejection.
     #[inline]
     fn execute(
         &mut self,
@@ -198,21 +214,21 @@ impl<'a> LocalBatch<'a> {
         index: usize,
         item: &'a BatchItem<'a>,
         results: &mut BatchResults<'_>,
-    ) -> Option<()> {
+    ) -> Result<(), MustRoute> {
         let command = &item.command;
         if !has_bounded_cost(command) {
-            return None;
+            return Err(MustRoute);
         }
 
         let level = item.consistency(self.client).unwrap_or(partition.local.replicas.consistency);
         if *partition.level.get_or_insert(level) != level {
-            return None;
+            return Err(MustRoute);
         }
 
-        let given_id = item.request_id(self.client, index).ok()?;
+        let given_id = item.request_id(self.client, index).map_err(|_| MustRoute)?;
         partition.claims_keys |= level != Consistency::Eventual || given_id.is_some();
         if partition.claims_keys && !self.claim_key(&item.key) {
-            return None;
+            return Err(MustRoute);
         }
 
         let resend = self.node.resend(command, level, given_id, self.started_at);
@@ -239,17 +255,18 @@ impl<'a> LocalBatch<'a> {
                 Ok(Bytes::new())
             };
 
-            let Some(applied) = self.node.attempt(&partition.local, &call, &span, &encode) else { return Err(None) };
+            let Some(applied) = self.node.attempt(&partition.local, &call, &span, &encode) else {
+                return Err(NoResult::Declined);
+            };
             partition.wait = partition.wait.max(applied.replica_wait());
 
-            self.node.executor.unconfirmed_result(applied).map_err(Some)
+            self.node.executor.unconfirmed_result(applied).map_err(NoResult::Rejected)
         });
 
         match result {
             Ok(()) => {}
-            // The executor has declined.
-            Err(None) => return None,
-            Err(Some(error)) => {
+            Err(NoResult::Declined) => return Err(MustRoute),
+            Err(NoResult::Rejected(error)) => {
                 span.record_error(&error.code);
                 partition.is_open = !stops_key(&error.code);
                 self.rejections.insert(index, error);
@@ -260,8 +277,8 @@ impl<'a> LocalBatch<'a> {
             self.request_ids.push((index, id));
         }
 
-        self.executed.push((index, item));
-        Some(())
+        self.executed.push(ExecutedCommand { index, item });
+        Ok(())
     }
 
     /// Returns false if an earlier command has claimed the key.
@@ -282,10 +299,10 @@ impl<'a> LocalBatch<'a> {
         }
 
         let router = self.node.router;
-        let unconfirmed = self.executed.extract_if(.., |(_, item)| failures.contains_key(&router.partition(&item.key)));
-        for (index, item) in unconfirmed {
-            self.rejections.remove(&index);
-            by_key.entry(&*item.key).or_default().push((index, item));
+        let has_failed = |key: &[u8]| failures.contains_key(&router.partition(key));
+        for executed in self.executed.extract_if(.., |executed| has_failed(&executed.item.key)) {
+            self.rejections.remove(&executed.index);
+            by_key.entry(&*executed.item.key).or_default().push(executed);
         }
 
         by_key
@@ -296,7 +313,7 @@ impl<'a> LocalBatch<'a> {
     async fn retry_key(&self, commands: &KeyCommands<'a>, reason: &str) -> Outcomes {
         let mut outcomes = Outcomes::new();
 
-        for &(index, item) in commands {
+        for &ExecutedCommand { index, item } in commands {
             let resend = if commands.len() == 1 { self.resend_of(index, item) } else { Resend::Never };
             outcomes.insert(index, self.resume(item, resend, reason).await);
         }
@@ -332,7 +349,7 @@ impl<'a> LocalBatch<'a> {
         // Names are slow to compare.
         let mut successes = Vec::<(Discriminant<Command<'_>>, &str, u64)>::new();
 
-        for (index, BatchItem { key, command, .. }) in &self.executed {
+        for ExecutedCommand { index, item: BatchItem { key, command, .. } } in &self.executed {
             if let Some(error) = self.rejections.get(index) {
                 let rejection = Refusal::Service(error.clone());
                 server.observe_rejection(command.name(), router.partition(key), &rejection, elapsed);

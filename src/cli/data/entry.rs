@@ -1,6 +1,6 @@
 //! The single-key commands from the cache's command table: `get`, `set`, `incr` and the rest.
 //!
-//! Each command sends one plain JSON request, and chooses its output from the fields of the response.
+//! Each command sends one plain JSON request, and prints the response in its own way (`show_text`).
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::entry_args::{self, Shorthand};
 use super::input::{parse_bytes, parse_value};
-use crate::cache::table::{Spec, Takes};
+use crate::cache::table::Spec;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, printable};
@@ -172,75 +172,88 @@ fn encode_failure(error: serde_json::Error) -> CliError {
     CliError::internal("cannot encode the request", error)
 }
 
-/// Prints a response according to the fields that it contains.
+/// Prints the response, and fails if the command needs an entry and has found none.
 fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> CommandResult {
     let key = printable(&args.key);
-    let presence_fields = ["found", "exists", "touched", "persisted"];
-    let is_absent = presence_fields
-        .iter()
-        .try_fold(false, |any_false, name| Ok::<_, CliError>(any_false || field_is(response, name, "false")?))?;
-    // A command that stores a value succeeds without a previous entry.
-    let is_absent = is_absent && args.spec.takes != Takes::Value;
+    let is_absent = match presence_field(args.spec.name) {
+        Some(name) => field_is(response, name, "false")?,
+        None => false,
+    };
+
+    let stale_seconds = field(response, "stale")?;
     if output.json {
         output.line(response.get())?;
-    }
-    if let Some(seconds) = field(response, "stale")?
-        && !output.json
-    {
+    } else if let Some(seconds) = stale_seconds {
         eprintln!("nats-ring: read from a replica: the value may be up to {} s stale", display_text(seconds));
     }
-    if let Some(permit) = field(response, "permit")? {
-        let seconds = field(response, "permit_seconds")?.and_then(|seconds| display_text(seconds).parse::<f64>().ok());
-        let permit = display_text(permit);
-        let seconds = seconds.unwrap_or_default();
-        let permit_hint =
-            format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
 
-        if field(response, "version")?.is_none() {
-            return Err(CliError::new(Code::NotFound, format!("key '{key}' not found; {permit_hint}")).into());
-        }
-
-        eprintln!("nats-ring: key '{key}' expires soon; {permit_hint} --ttl DURATION (repeat any --tag)");
-    }
-    if is_absent {
-        return Err(CliError::new(Code::NotFound, format!("key '{key}' not found")).into());
-    }
-    if output.json {
-        return Ok(());
-    }
-    if args.shorthand == Some(Shorthand::Ttl) {
-        return output.line(&format_ttl(optional_field(response, "ttl")?));
-    }
-    match field(response, "value")? {
-        Some(value) if field_is(response, "encoding", "\"base64\"")? => return output.bytes(&decode_base64(value)?),
-        Some(value) => return output.value(&display_text(value)),
+    let not_found = |hint: &str| CliError::new(Code::NotFound, format!("key '{key}' not found{hint}"));
+    match permit_hint(&key, response)? {
+        Some(hint) if is_absent => return Err(not_found(&format!("; {hint}")).into()),
+        None if is_absent => return Err(not_found("").into()),
+        Some(hint) => eprintln!("nats-ring: key '{key}' expires soon; {hint} --ttl DURATION (repeat any --tag)"),
         None => {}
     }
-    if field_is(response, "success", "true")? {
-        return output.line(&format!("stored '{key}'{}", node_and_version(response)?));
-    }
 
+    if output.json { Ok(()) } else { show_text(args, response, output) }
+}
+
+/// The field that is false if there is no entry, for a command that needs one.
+fn presence_field(command: &str) -> Option<&'static str> {
+    match command {
+        "get" | "get-and-touch" | "get-or-load" | "inspect" | "take" => Some("found"),
+        "exists" => Some("exists"),
+        "touch" => Some("touched"),
+        "persist" => Some("persisted"),
+        _ => None,
+    }
+}
+
+/// Explains how to use the load permit, if the response grants one.
+fn permit_hint(key: &str, response: &RawValue) -> Result<Option<String>, CliError> {
+    let Some(permit) = field(response, "permit")?.map(display_text) else { return Ok(None) };
+    let seconds: f64 = optional_field(response, "permit_seconds")?.unwrap_or_default();
+
+    Ok(Some(format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}")))
+}
+
+/// Prints the result of a command that has succeeded.
+fn show_text(args: &EntryCommand, response: &RawValue, output: &mut Output) -> CommandResult {
+    let key = printable(&args.key);
     let ring = &args.client.platform;
-    for verb in ["deleted", "evicted", "touched", "persisted"] {
-        if field_is(response, verb, "true")? {
-            return output.line(&format!("{verb} '{key}' in ring '{ring}'"));
+
+    let line = match args.spec.name {
+        "set" | "append" | "merge" => format!("stored '{key}'{}", node_and_version(response)?),
+        "delete" if field_is(response, "deleted", "true")? => format!("deleted '{key}' in ring '{ring}'"),
+        "delete" => format!("'{key}' did not exist in ring '{ring}'"),
+        "evict" if field_is(response, "evicted", "true")? => format!("evicted '{key}' in ring '{ring}'"),
+        "evict" => format!("'{key}' was not in the cache of ring '{ring}'"),
+        "touch" => format!("touched '{key}' in ring '{ring}'"),
+        "persist" => format!("persisted '{key}' in ring '{ring}'"),
+        "exists" => format!("'{key}' exists"),
+        "inspect" if args.shorthand == Some(Shorthand::Ttl) => format_ttl(optional_field(response, "ttl")?),
+        "get" | "get-and-set" | "get-and-touch" | "get-or-load" | "get-or-set" | "incr" | "take" => {
+            return show_value(response, output);
         }
+        _ => return show_fields(response, output),
+    };
+
+    output.line(&line)
+}
+
+fn show_value(response: &RawValue, output: &mut Output) -> CommandResult {
+    match field(response, "value")? {
+        Some(value) if field_is(response, "encoding", "\"base64\"")? => output.bytes(&decode_base64(value)?),
+        Some(value) => output.value(&display_text(value)),
+        // `get-and-set` has found no previous entry.
+        None => Ok(()),
     }
-    if field_is(response, "exists", "true")? {
-        return output.line(&format!("'{key}' exists"));
-    }
-    if field_is(response, "evicted", "false")? {
-        return output.line(&format!("'{key}' was not in the cache of ring '{ring}'"));
-    }
-    if field_is(response, "deleted", "false")? {
-        return output.line(&format!("'{key}' did not exist in ring '{ring}'"));
-    }
-    if args.spec.takes == Takes::Value {
-        // There was no previous entry to print.
-        return Ok(());
-    }
+}
+
+fn show_fields(response: &RawValue, output: &mut Output) -> CommandResult {
     let fields: Map<String, Value> = serde_json::from_str(response.get())
         .map_err(|error| CliError::internal("the response is not a JSON object", error))?;
+
     output.table(&details(&fields))
 }
 

@@ -2,12 +2,24 @@
 //!
 //! Ignoring such a filter would remove more entries than were meant. Other bodies stay ignored, because clients send
 //! notes such as `{"reason":"deploy"}`.
+//!
+//! The content type is not consulted. The first row that fits decides how a body is read:
+//!
+//! | Body | Fields |
+//! |---|---|
+//! | JSON array with a string | one list of keys |
+//! | JSON string | those of its text, by the last two rows |
+//! | other JSON | the members of its objects, at any depth |
+//! | text that starts with `--` | the parts of a multipart form |
+//! | other text, split at `&` and line ends | `name=value`; or else each `name:`, or a name alone |
+//!
+//! A field is a filter if its name is one (`is_filter`) and its value, where known, has an effect (`restricts`).
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
 use super::ApiError;
-use super::parameters::{parameter, parameter_names};
+use super::parameters::parameter;
 use crate::types::nearest_name;
 
 /// These also count if they are misspelt.
@@ -57,26 +69,46 @@ fn filter_in_json(query: &str, json: &Value) -> Option<String> {
     }
 }
 
-/// Reads a multipart or URL-encoded form. Other text, such as malformed JSON, is searched for names.
 fn filter_in_text(query: &str, text: &str) -> Option<String> {
     if text.starts_with("--") {
-        return text.split("; name=").skip(1).find_map(|part| {
-            let (headers, content) = part.split_once("\r\n\r\n")?;
-            filter_in_field(query, headers.split([';', '\r']).next()?, content.lines().next()?)
-        });
+        let mut parts = text.split("; name=").skip(1);
+        return parts.find_map(|part| filter_in_part(query, part));
     }
 
-    text.lines().flat_map(|line| line.split('&')).find_map(|field| {
-        let name = percent_decode_str(parameter_names(field).next()?).decode_utf8_lossy();
-        if field.contains('=') {
-            let value = parameter(field, &name).ok().flatten();
-            return filter_in_field(query, &name, value.as_deref().unwrap_or(field));
-        }
-
-        // A name precedes a colon, or is the whole text.
-        let mut names = field.rsplit(':').skip(1).filter_map(|before| words(before).last()).chain([field]);
-        names.find(|name| is_filter(name)).map(str::to_owned)
+    let mut fields = text.lines().flat_map(|line| line.split('&'));
+    fields.find_map(|field| match field.split_once('=') {
+        Some((encoded_name, _value)) => filter_in_pair(query, encoded_name, field),
+        None => filter_in_free_text(field),
     })
+}
+
+/// `part` is `name [";" parameters] *(CRLF header) CRLF CRLF value`. Only the value's first line counts.
+fn filter_in_part(query: &str, part: &str) -> Option<String> {
+    let (headers, content) = part.split_once("\r\n\r\n")?;
+    let name = headers.split([';', '\r']).next()?;
+    let value = content.lines().next()?;
+
+    filter_in_field(query, name, value)
+}
+
+/// `pair` is a URL-encoded `name=value`. If it cannot be decoded, all of it counts as the value.
+fn filter_in_pair(query: &str, encoded_name: &str, pair: &str) -> Option<String> {
+    let name = percent_decode_str(encoded_name).decode_utf8_lossy();
+    let value = parameter(pair, &name).ok().flatten();
+
+    filter_in_field(query, &name, value.as_deref().unwrap_or(pair))
+}
+
+/// In text such as malformed JSON, a name is the last word before a colon, or the whole text.
+fn filter_in_free_text(text: &str) -> Option<String> {
+    if text.is_empty() {
+        return None;
+    }
+
+    let before_colons = text.rsplit(':').skip(1);
+    let labels = before_colons.filter_map(|before| words(before).last());
+
+    labels.chain([text]).find(|name| is_filter(name)).map(str::to_owned)
 }
 
 /// The name may be quoted or nested, as in `params[tags][]`.

@@ -143,36 +143,50 @@ pub(super) struct RunningWork {
 }
 
 impl RunningWork {
-    /// Counts the attempt as running, if it may start now.
+    /// Counts the attempt as running, if it may start now. Otherwise reserves room for it, if it is isolated.
     pub(super) fn try_start(&mut self, isolation: Isolation, now: Time) -> bool {
-        let [urgent, patient, grouped, apart, alone] = self.counts;
-        let is_shared = apart + alone == 0 && now >= self.patient_waits_until;
-        let has_only_urgent = patient + grouped + apart + alone == 0;
-
-        let may_start = match isolation {
-            Isolation::Urgent => alone == 0 && now >= self.urgent_waits_until,
-            Isolation::Patient => is_shared,
-            Isolation::Grouped => is_shared && grouped < GROUP_SIZE && now >= self.grouped_waits_until,
-            Isolation::Apart => has_only_urgent,
-            Isolation::Alone => has_only_urgent && urgent == 0,
-        };
-
-        // Without a reservation, a busy worker would never have room. Callers are delayed only for the last step.
-        let reserved_until = if may_start { now } else { now + RESERVATION_TIME };
-        if matches!(isolation, Isolation::Apart | Isolation::Alone) {
-            self.patient_waits_until = reserved_until;
+        if !self.has_room_for(isolation, now) {
+            self.reserve_until(isolation, now + RESERVATION_TIME);
+            return false;
         }
 
-        if isolation == Isolation::Alone && has_only_urgent {
-            self.urgent_waits_until = reserved_until;
-        }
+        // The attempt's reservation ends, because its count now keeps other work out.
+        self.reserve_until(isolation, now);
+        self.counts[isolation as usize] += 1;
 
-        if isolation == Isolation::Grouped && may_start {
+        if isolation == Isolation::Grouped {
             self.grouped_waits_until = now + GROUP_INTERVAL;
         }
 
-        self.counts[isolation as usize] += usize::from(may_start);
-        may_start
+        true
+    }
+
+    fn has_room_for(&self, isolation: Isolation, now: Time) -> bool {
+        let [urgent, _patient, grouped, apart, alone] = self.counts;
+        let is_shared = apart + alone == 0 && now >= self.patient_waits_until;
+
+        match isolation {
+            Isolation::Urgent => alone == 0 && now >= self.urgent_waits_until,
+            Isolation::Patient => is_shared,
+            Isolation::Grouped => is_shared && grouped < GROUP_SIZE && now >= self.grouped_waits_until,
+            Isolation::Apart => self.has_only_urgent(),
+            Isolation::Alone => self.has_only_urgent() && urgent == 0,
+        }
+    }
+
+    fn has_only_urgent(&self) -> bool {
+        matches!(self.counts, [_urgent, 0, 0, 0, 0])
+    }
+
+    /// Without a reservation, a busy worker would never have room. Callers are delayed only for the last step.
+    fn reserve_until(&mut self, isolation: Isolation, end: Time) {
+        if matches!(isolation, Isolation::Apart | Isolation::Alone) {
+            self.patient_waits_until = end;
+        }
+
+        if isolation == Isolation::Alone && self.has_only_urgent() {
+            self.urgent_waits_until = end;
+        }
     }
 
     pub(super) fn end(&mut self, isolation: Isolation) {

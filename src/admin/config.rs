@@ -8,7 +8,7 @@ use super::error::AdminError;
 use super::overview::ineffective_pin_warning;
 use super::types::{ConfigChange, ConfigView};
 use crate::coord::{CasError, Key, Record, RingConfig};
-use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom};
+use crate::types::{Consistency, Factor, NodeName, OUTCOME_UNKNOWN, OnLoss, PartitionId, ReadFrom};
 
 /// Maximum number of compare-and-set attempts.
 pub(super) const ATTEMPTS_MAX: u32 = 8;
@@ -126,7 +126,7 @@ pub(super) async fn update_config(bucket: &RingBucket, update: ConfigUpdate<'_>)
             error => format!(" (the retry failed: {error})"),
         };
 
-        let what = format!("outcome unknown: the ring's settings may have been changed{retry_failure}; the update");
+        let what = format!("{OUTCOME_UNKNOWN}: the ring's settings may have been changed{retry_failure}; the update");
         AdminError::Timeout { what, limit: bucket.timeout }
     })
 }

@@ -12,7 +12,7 @@ use super::config::{ATTEMPTS_MAX, ConfigUpdate, update_config};
 use super::error::AdminError;
 use super::types::ConfigChange;
 use crate::coord::{CasError, Key, Member, MemberState, Record};
-use crate::types::NodeName;
+use crate::types::{NodeName, OUTCOME_UNKNOWN};
 
 /// Marks the node as left, then removes its cordon and pins. Each step can be repeated.
 pub(super) async fn forget(bucket: &RingBucket, node: &NodeName) -> Result<ConfigChange, AdminError> {
@@ -36,7 +36,8 @@ async fn mark_as_left(bucket: &RingBucket, node: &NodeName) -> Result<bool, Admi
             // Read again to learn the outcome, but only once: a write that NATS does not permit is never answered.
             Err(CasError::Unknown(_)) if !maybe_applied => maybe_applied = true,
             Err(CasError::Unknown(_)) => {
-                let what = format!("outcome unknown: node '{node}' may have been forgotten; the write of key '{key}'");
+                let what =
+                    format!("{OUTCOME_UNKNOWN}: node '{node}' may have been forgotten; the write of key '{key}'");
                 return Err(AdminError::Timeout { what, limit: bucket.timeout });
             }
             Err(error @ (CasError::Refused(_) | CasError::NotSent(_))) => {

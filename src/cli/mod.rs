@@ -14,8 +14,8 @@
 //!
 //! The files beside this one assemble the command line: `args` and `commands` list the commands. Before parsing,
 //! `normalise` rewrites the arguments and `variables` selects the environment variables. `secret_args` keeps secrets
-//! out of usage errors, and `suggestion` corrects typos. `help` and `completion` generate their output from clap's
-//! command tree. `show_config` is `nats-ring config`.
+//! out of usage errors. `help` and `completion` generate their output from clap's command tree.
+//! `show_config` is `nats-ring config`.
 
 mod admin;
 mod args;
@@ -33,7 +33,6 @@ mod secret_args;
 mod serve;
 mod show_config;
 mod sidecar;
-mod suggestion;
 mod variables;
 
 use std::ffi::OsString;
@@ -41,8 +40,10 @@ use std::io::ErrorKind::BrokenPipe;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use clap::error::{Error, ErrorKind};
-use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use clap::error::{ContextKind, Error, ErrorKind};
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
+
+use crate::types::nearest_name;
 
 pub use common::exit::{CliError, Code};
 pub use serve::configure_allocator;
@@ -134,7 +135,7 @@ fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), CliError> {
 
     let program = Cli::command();
     let (command, path) = normalise::named_command(arguments, &program);
-    let suggestion = suggestion::suggestion(parse_error, command).map(|name| format!(" (did you mean '{name}'?)"));
+    let suggestion = suggestion(parse_error, command).map(|name| format!(" (did you mean '{name}'?)"));
 
     Err(CliError::new(Code::Usage, format!("{message}{}: see {path} --help", suggestion.unwrap_or_default())))
 }
@@ -150,4 +151,21 @@ fn one_line_message(parse_error: &Error, arguments: &[OsString]) -> String {
     let message = normalise::as_typed(message.strip_prefix("error: ").unwrap_or(&message), arguments);
 
     normalise::negative_value_message(&message, arguments).unwrap_or(message)
+}
+
+/// Finds the command or flag that a rejected argument stands for.
+/// `command` is the last one that the arguments name correctly.
+fn suggestion(error: &Error, command: &Command) -> Option<String> {
+    if !matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand) {
+        return None;
+    }
+
+    let rejected = error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg))?.to_string();
+    if let Some(flag) = rejected.strip_prefix("--") {
+        let flags = command.get_arguments().filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
+        return nearest_name(flag, flags).map(|name| format!("--{name}"));
+    }
+
+    let commands = command.get_subcommands().filter(|command| !command.is_hide_set());
+    nearest_name(&rejected, commands.map(Command::get_name)).map(str::to_owned)
 }

@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
 use super::records::Key;
-use crate::types::NodeName;
+use crate::types::{NodeName, OUTCOME_UNKNOWN};
 
 /// A position in the store's history. Each acknowledged write has a higher revision than all earlier writes, to any
 /// key.
@@ -64,7 +64,7 @@ pub enum CasError {
     #[error("revision conflict")]
     Conflict,
     /// The request timed out or the connection was lost. The write may have been applied, or may still be.
-    #[error("outcome unknown: {0}")]
+    #[error("{OUTCOME_UNKNOWN}: {0}")]
     Unknown(String),
     /// The store rejected the write permanently (permissions, size, missing bucket). It was not applied.
     #[error("rejected: {0}")]

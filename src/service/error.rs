@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use super::BoxError;
-use crate::types::{ErrorCode, Executed};
+use crate::types::{ErrorCode, Executed, NOT_EXECUTED, OUTCOME_UNKNOWN};
 
 /// Error code: too few replicas are in sync, and the request was not executed. Routers retry for a while, because more
 /// may catch up soon.
@@ -65,6 +65,22 @@ impl ServiceError {
     /// An error for a failure of the service: `.map_err(ServiceError::internal)?`.
     pub fn internal(reason: impl Display) -> Self {
         Self::new(ErrorCode::Internal, reason.to_string())
+    }
+
+    /// The rejection of a request that had no effect. `rpc::Rejection` reads `detail` as a cause, followed by optional
+    /// advice after "; ".
+    pub(crate) fn not_executed(code: impl Into<String>, detail: impl AsRef<str>) -> Self {
+        Self::new(code, [NOT_EXECUTED, ": ", detail.as_ref()].concat())
+    }
+
+    /// The rejection of a request that had no effect, for a cause that will pass.
+    pub(crate) fn safe_to_retry(cause: &str) -> Self {
+        Self::not_executed(ErrorCode::Unavailable, format!("{cause}; safe to retry"))
+    }
+
+    /// The failure of a request that may have had an effect. `detail` is as for [`Self::not_executed`].
+    pub(crate) fn outcome_unknown(detail: impl AsRef<str>) -> Self {
+        Self::new(ErrorCode::Unknown, [OUTCOME_UNKNOWN, ": ", detail.as_ref()].concat())
     }
 
     /// Whether the request was definitely not executed, and a retry may succeed soon.

@@ -299,8 +299,8 @@ impl ConnectionPool {
             return Ok(());
         }
 
-        let message = "not executed: the worker is still busy with requests that have timed out; retry later";
-        Err(ServiceError::new(ErrorCode::Overloaded, message))
+        let message = "the worker is still busy with requests that have timed out; retry later";
+        Err(ServiceError::not_executed(ErrorCode::Overloaded, message))
     }
 
     pub(super) fn close_abandoned(&self) {

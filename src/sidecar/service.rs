@@ -446,9 +446,8 @@ impl Service for WorkerService {
         // Half of the caller's time is left for the worker.
         let _permit =
             lazy_timeout(request.remaining / 2, pin!(self.request_permits.acquire())).await.ok_or_else(|| {
-                let message =
-                    format!("not executed: the worker is busy with {} requests; retry later", self.limits.max_calls);
-                ServiceError::new(ErrorCode::Overloaded, message)
+                let message = format!("the worker is busy with {} requests; retry later", self.limits.max_calls);
+                ServiceError::not_executed(ErrorCode::Overloaded, message)
             })?;
 
         if !grant.is_current() {

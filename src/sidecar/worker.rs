@@ -24,7 +24,7 @@ use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
 use super::rejections::Rejections;
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
-use crate::types::{BootClock, Clock, ErrorCode};
+use crate::types::{BootClock, Clock};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
@@ -152,14 +152,11 @@ struct Outage {
 }
 
 pub(super) fn not_executed(reason: &str) -> ServiceError {
-    ServiceError::new(ErrorCode::Unavailable, format!("not executed: {reason}; safe to retry"))
+    ServiceError::safe_to_retry(reason)
 }
 
 pub(super) fn outcome_unknown(reason: &str) -> ServiceError {
-    ServiceError::new(
-        ErrorCode::Unknown,
-        format!("outcome unknown: {reason}; the worker may have executed the request"),
-    )
+    ServiceError::outcome_unknown(format!("{reason}; the worker may have executed the request"))
 }
 
 /// `Service::operations` needs static names. Each distinct name is leaked once, however often the worker restarts.

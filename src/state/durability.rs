@@ -25,14 +25,14 @@ pub(super) fn check_replicas(grant: &Grant, rule: CommitRule) -> Result<(), Serv
     let replicas = log.copies();
     if !replicas.suffice_for(replicas.consistency) {
         let shortage = describe_shortage(grant.partition, replicas);
-        let message = format!("not executed: {shortage}; retry when more nodes are available");
-        return Err(ServiceError::new(ErrorCode::NotEnoughReplicas, message));
+        let message = format!("{shortage}; retry when more nodes are available");
+        return Err(ServiceError::not_executed(ErrorCode::NotEnoughReplicas, message));
     }
 
     if rule == CommitRule::Synced
         && let Some(problem) = log.durability_problem()
     {
-        return Err(ServiceError::new(ErrorCode::Unavailable, format!("not executed: {problem}; safe to retry")));
+        return Err(ServiceError::safe_to_retry(&problem));
     }
 
     Ok(())
@@ -49,12 +49,12 @@ pub(super) async fn admit_write(
         && lazy_timeout(remaining / 2, caught_up).await.is_none()
     {
         let message = format!(
-            "not executed: the replicas of partition {} cannot keep up with the changes; retry later, and check the \
+            "the replicas of partition {} cannot keep up with the changes; retry later, and check the \
              network between the nodes and NATS",
             grant.partition
         );
 
-        return Err(ServiceError::new(ErrorCode::Overloaded, message));
+        return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
     }
 
     check_replicas(grant, rule)
@@ -109,10 +109,8 @@ pub(super) fn sync_problem(grant: &Grant) -> Option<String> {
 
 fn uncommitted_error(is_read: bool, reason: &str) -> ServiceError {
     match is_read {
-        true => ServiceError::new(ErrorCode::NotEnoughReplicas, format!("not executed: {reason}; safe to retry")),
-        false => {
-            ServiceError::new(ErrorCode::Unknown, format!("outcome unknown: {reason}; retry with the same request ID"))
-        }
+        true => ServiceError::not_executed(ErrorCode::NotEnoughReplicas, format!("{reason}; safe to retry")),
+        false => ServiceError::outcome_unknown(format!("{reason}; retry with the same request ID")),
     }
 }
 

@@ -290,8 +290,7 @@ impl TurnExecutor {
     /// partition's lock.
     pub(super) fn ring_with_sends(&self) -> Result<Ring, ServiceError> {
         let Some(ring) = self.ring() else {
-            let message = "not executed: the node is starting or leaving; safe to retry";
-            return Err(deferred(ServiceError::new(ErrorCode::Unavailable, message)));
+            return Err(deferred(ServiceError::safe_to_retry("the node is starting or leaving")));
         };
 
         let Some(node) = ring.member_without_label(SENDS) else { return Ok(ring) };

@@ -126,8 +126,8 @@ impl HeldPartition {
     /// for.
     pub(super) fn check_takes_calls(&self) -> Result<(), ServiceError> {
         if self.data.is_importing() && !self.data.sends.marks().is_empty() {
-            let message = "not executed: the import of a file with sends has not finished; wait for it, or repeat it";
-            return Err(ServiceError::new(ErrorCode::Unavailable, message));
+            let message = "the import of a file with sends has not finished; wait for it, or repeat it";
+            return Err(ServiceError::not_executed(ErrorCode::Unavailable, message));
         }
 
         Ok(())
@@ -191,8 +191,7 @@ impl HeldPartition {
     }
 
     pub(super) fn offered_message(&self, ticket: MessageTicket) -> Result<&Arc<StreamMessage>, ServiceError> {
-        let ended =
-            || ServiceError::new(ErrorCode::Unavailable, "not executed: the attempt for this message has ended");
+        let ended = || ServiceError::not_executed(ErrorCode::Unavailable, "the attempt for this message has ended");
         self.offered.get(&ticket).ok_or_else(ended)
     }
 

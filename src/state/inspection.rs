@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::data::partition::{KeyEntry, PartitionState};
 use crate::rpc::{CallError, Rejection};
 use crate::service::ServiceError;
-use crate::types::{SharedSort, Time};
+use crate::types::{ErrorCode, SharedSort, Time};
 
 /// Returns an `Option<KeyState>`, extended by the JSON of the rest of a `KeyReport`.
 pub(super) const GET_OPERATION: &str = "$get";
@@ -145,8 +145,8 @@ pub(super) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned>(
 pub(super) fn explain_unknown_command(error: CallError) -> CallError {
     match error {
         CallError::Service(error) if Rejection::of(&error).is_unknown_state_command() => {
-            let message = "not executed: an owner runs a release without this command; upgrade all nodes";
-            ServiceError::bad_request(message).into()
+            let message = "an owner runs a release without this command; upgrade all nodes";
+            ServiceError::not_executed(ErrorCode::BadRequest, message).into()
         }
         error => error,
     }

@@ -19,6 +19,7 @@ use super::inspection::{self, DELETE_OPERATION, DISCARD_OPERATION, SET_OPERATION
 use super::turn::{TimerUpdate, TurnEffects, Update};
 use super::validation::parse_key;
 use crate::service::{Grant, Request, ServiceError};
+use crate::types::NOT_EXECUTED;
 
 pub(super) const OPERATIONS: [&str; 5] =
     [SET_OPERATION, DELETE_OPERATION, SKIP_OPERATION, DISCARD_OPERATION, IMPORT_OPERATION];
@@ -142,14 +143,14 @@ fn excerpt(body: &[u8]) -> String {
 }
 
 fn plan_replacement(payload: &[u8]) -> Result<TurnOutput, ServiceError> {
-    let invalid = |error| ServiceError::bad_request(format!("not executed: the state is not valid JSON: {error}"));
+    let invalid = |error| ServiceError::bad_request(format!("{NOT_EXECUTED}: the state is not valid JSON: {error}"));
 
     let text = payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload);
     let state = serde_json::from_slice::<&RawValue>(text).map_err(invalid)?.get();
 
     // A script whose filter has found nothing would otherwise erase the state.
     if state == "null" {
-        return Err(ServiceError::bad_request("not executed: a state cannot be null"));
+        return Err(ServiceError::bad_request(format!("{NOT_EXECUTED}: a state cannot be null")));
     }
 
     let effects = TurnEffects { state: Update::Set(state.into()), ..TurnEffects::default() };

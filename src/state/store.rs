@@ -202,8 +202,7 @@ impl StateStore {
         let is_same_grant = held.grant.as_ref().is_some_and(|current| current.token == grant.token);
 
         if !is_same_grant || grant.is_revoked() {
-            let message = "not executed: this node no longer owns the partition; safe to retry";
-            return Err(ServiceError::new(ErrorCode::Unavailable, message));
+            return Err(ServiceError::safe_to_retry("this node no longer owns the partition"));
         }
 
         Ok(held)

@@ -1,5 +1,10 @@
 //! Error codes, with the HTTP status of each and whether the request was executed.
 
+/// The verdict in the message of a request that had no effect. Other releases decode it, so it must not change.
+pub(crate) const NOT_EXECUTED: &str = "not executed";
+/// Like [`NOT_EXECUTED`], for a request that may have had an effect.
+pub(crate) const OUTCOME_UNKNOWN: &str = "outcome unknown";
+
 /// The machine-readable reason why a request failed. Its name appears in `{"error":{"code":…}}`.
 ///
 /// # Examples

@@ -33,8 +33,8 @@ pub use capability::Capability;
 pub(crate) use capability::SENDS;
 pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
-pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};
+pub(crate) use error_code::{NOT_EXECUTED, OUTCOME_UNKNOWN, http_status_of};
 pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, SendWindow, ThreadLimit};
 pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
@@ -57,7 +57,7 @@ pub(crate) use striped::Striped;
 pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;
 #[cfg(feature = "http")]
 pub(crate) use text::nearest_name;
-pub(crate) use text::{describe_bytes, describe_json_error, parse_duration, split_operation};
+pub(crate) use text::{GET_AND_TOUCH, describe_bytes, describe_json_error, may_write, parse_duration, split_operation};
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;

@@ -235,6 +235,36 @@ pub fn blank_comments_and_literals(text: &str) -> String {
     out
 }
 
+/// The string literals outside test modules, each with the line on which it starts. Continued lines are joined.
+pub fn string_literals(text: &str) -> Vec<(usize, String)> {
+    const MARK: &str = "__literal_";
+
+    let chars: Vec<char> = text.chars().collect();
+    let mut literals = Vec::new();
+    let mut marked = String::new();
+    let mut at = 0;
+
+    // A numbered word before each literal survives as a token, unless it is in a test module.
+    while at < chars.len() {
+        let end = literal_or_comment_end(&chars, at).max(at + 1);
+        if end > at + 1 && matches!(chars[at], '"' | 'r') {
+            let literal = String::from_iter(&chars[at..end]);
+            marked.push_str(&format!(" {MARK}{} ", literals.len()));
+            literals.push(literal.split("\\\n").map(str::trim_start).collect::<String>());
+        }
+
+        marked.extend(&chars[at..end]);
+        at = end;
+    }
+
+    let literal_at = |token: &Token| {
+        let number: usize = token.text.strip_prefix(MARK)?.parse().ok()?;
+        Some((token.line, literals[number].clone()))
+    };
+
+    Source::read(&marked).tokens.iter().filter_map(literal_at).collect()
+}
+
 /// Returns the end of the comment or literal that starts at `at`, or `at` if none starts there.
 fn literal_or_comment_end(chars: &[char], at: usize) -> usize {
     let peek = |i: usize| chars.get(i).copied().unwrap_or('\0');

@@ -1,9 +1,9 @@
 //! Checks that only the decoders base a decision on the wording of an error, so that rewording a message elsewhere
-//! cannot change behaviour.
+//! cannot change behaviour, and that each verdict is spelt in one place.
 //!
 //! The check is textual. It misses a search whose text and pattern have both been bound to other names.
 
-use super::source::Source;
+use super::source::{Source, string_literals};
 use super::{assert_none, product_files};
 
 const DECODERS: &[&str] = &["src/rpc/wire/rejection.rs", "src/ring/failure.rs"];
@@ -21,6 +21,15 @@ const PHRASES: &[&str] = &[
     "unknown operation",
     "UNKNOWN_COMMAND",
     "PARTLY_APPLIED",
+    "NOT_EXECUTED",
+    "OUTCOME_UNKNOWN",
+];
+
+/// Lines of `--help` that explain the verdicts. They are not part of any error.
+const HELP_LINES: &[&str] = &[
+    "If too few replicas are in sync, the request is rejected and not executed.",
+    "13   rejected and not executed: a temporary error or a failed condition",
+    "14   outcome unknown: the request may have been executed",
 ];
 
 /// Returns one message for each search in a `.message` field, and each search on a line with one of `PHRASES`.
@@ -75,5 +84,40 @@ fn a_search_for_wording_is_detected() {
         ("#[cfg(test)] mod tests { fn f() { error.message.contains(\"not executed\"); } }", 0),
     ] {
         assert_eq!(wording_violations("src/planted.rs", code).len(), violations, "{code}");
+    }
+}
+
+/// The first line of each string literal that spells `verdict`.
+fn lines_spelling(verdict: &str, text: &str) -> Vec<usize> {
+    let spells = |line: &str| line.contains(verdict) && !HELP_LINES.contains(&line.trim());
+    let literals = string_literals(text).into_iter();
+
+    literals.filter(|(_, literal)| literal.lines().any(spells)).map(|(line, _)| line).collect()
+}
+
+#[test]
+fn each_verdict_is_spelt_in_one_place() {
+    let files = product_files();
+
+    for (verdict, last_word) in [("not executed", "executed"), ("outcome unknown", "unknown")] {
+        let mut places = Vec::new();
+        for (file, text) in files.iter().filter(|(_, text)| text.contains(last_word)) {
+            places.extend(lines_spelling(verdict, text).iter().map(|line| format!("{}:{line}", file.display())));
+        }
+
+        assert_eq!(places.len(), 1, "use ServiceError's constructor or the constant for '{verdict}': {places:#?}");
+    }
+}
+
+#[test]
+fn a_spelt_verdict_is_detected() {
+    for (code, places) in [
+        ("f(\"not executed: busy\");", 1),
+        ("f(\"busy; not \\\n    executed\");", 1),
+        ("f(r#\"not executed\"#);", 1),
+        ("// Means \"not executed\".", 0),
+        ("#[cfg(test)] mod tests { const A: &str = \"not executed\"; }", 0),
+    ] {
+        assert_eq!(lines_spelling("not executed", code).len(), places, "{code}");
     }
 }

@@ -129,10 +129,8 @@ impl LoadHandler<'_> {
             }
         }
 
-        Err(ServiceError::new(
-            ErrorCode::Unavailable,
-            "not executed: the key was modified during every attempt to load it; retry",
-        ))
+        let detail = "the key was modified during every attempt to load it; retry";
+        Err(ServiceError::not_executed(ErrorCode::Unavailable, detail))
     }
 
     /// Fetches a key's value. A pending write takes precedence, because it is newer than the database's value.

@@ -155,12 +155,13 @@ impl BackingState {
         let (done, receiver) = oneshot::channel();
         let request = LoadRequest { source: Arc::clone(source), key: key.clone(), done };
         if in_flight.len() >= MAX_LOADS_IN_FLIGHT || self.load_sender.try_send(request).is_err() {
-            let message = format!("not executed: this node is already loading {MAX_LOADS_IN_FLIGHT} keys; retry later");
-            return std::future::ready(Err(ServiceError::new(ErrorCode::Overloaded, message))).boxed().shared();
+            let message = format!("this node is already loading {MAX_LOADS_IN_FLIGHT} keys; retry later");
+            let error = ServiceError::not_executed(ErrorCode::Overloaded, message);
+            return std::future::ready(Err(error)).boxed().shared();
         }
 
         let stopped =
-            || ServiceError::new(ErrorCode::Unavailable, "not executed: the node stopped while loading the key; retry");
+            || ServiceError::not_executed(ErrorCode::Unavailable, "the node stopped while loading the key; retry");
         let load = receiver.map(move |result| result.unwrap_or_else(|_| Err(stopped()))).boxed().shared();
         in_flight.insert(key.clone(), load.clone());
 

@@ -21,7 +21,7 @@ use crate::cache::protocol::command::Command;
 use crate::cache::storage::outbox::{DatabaseRejection, WriteStatus};
 use crate::cache::storage::partition::Partition;
 use crate::rpc::trace::{Span, SpanRole};
-use crate::service::{Grant, ServiceError, UNKNOWN};
+use crate::service::{Grant, ServiceError};
 use crate::types::{ErrorCode, PartitionId, Version};
 
 /// How long a handoff waits for the database's verdict on write-through writes that the next owner could also send.
@@ -95,8 +95,9 @@ impl FlushHandler<'_> {
         // A retry of an executed write is let through, so that it gets its original response.
         if is_refusing && source.is_failing(self.store.now()) && !was_executed() {
             let reason = source.last_error();
-            let message = format!("not executed: the backing database is not accepting writes: {reason}");
-            return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
+            let message = format!("the backing database is not accepting writes: {reason}");
+            let error = ServiceError::not_executed(ErrorCode::Unavailable, message);
+            return Some(Box::pin(std::future::ready(Err(error))));
         }
 
         let store = Arc::clone(self.store);
@@ -238,16 +239,14 @@ impl FlushHandler<'_> {
                 replicated.await.map_err(|_| partition_moved())?;
             }
 
-            let message = format!("not executed: the backing database rejected the write: {reason}");
-            Err(ServiceError::new(ErrorCode::WriteRefused, message))
+            let message = format!("the backing database rejected the write: {reason}");
+            Err(ServiceError::not_executed(ErrorCode::WriteRefused, message))
         }))
     }
 }
 
 fn partition_moved() -> ServiceError {
-    ServiceError::new(
-        UNKNOWN,
-        "outcome unknown: the partition moved before the backing database confirmed the write; read the key before \
-         retrying",
+    ServiceError::outcome_unknown(
+        "the partition moved before the backing database confirmed the write; read the key before retrying",
     )
 }

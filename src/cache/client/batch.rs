@@ -352,8 +352,8 @@ impl<'a> BatchExecution<'a> {
             }
 
             if now() >= self.deadline {
-                let message = "not executed: the batch ran out of time; retry";
-                return self.fail_unsent(&ServiceError::new(ErrorCode::Unavailable, message));
+                let message = "the batch ran out of time; retry";
+                return self.fail_unsent(&ServiceError::not_executed(ErrorCode::Unavailable, message));
             }
 
             let (commands, calls) = self.take_slice(slice_calls);
@@ -464,8 +464,8 @@ async fn send_slice(
 }
 
 fn overloaded() -> ServiceError {
-    let message = "not executed: this node is busy with other batches; retry, or send smaller batches";
-    ServiceError::new(ErrorCode::Overloaded, message)
+    let message = "this node is busy with other batches; retry, or send smaller batches";
+    ServiceError::not_executed(ErrorCode::Overloaded, message)
 }
 
 fn render_reply(command: &Command<'_>, reply: &Reply) -> Result<Bytes, CallError> {

@@ -78,9 +78,7 @@ impl StoppedKeys {
 
     /// The result of a command on this key, if the key is stopped.
     pub(super) fn error(&self, key: &[u8]) -> Option<CallError> {
-        self.0
-            .get(key)
-            .map(|code| ServiceError::new(*code, "not executed: an earlier command on the key failed").into())
+        self.0.get(key).map(|code| ServiceError::not_executed(*code, "an earlier command on the key failed").into())
     }
 }
 

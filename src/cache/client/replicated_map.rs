@@ -145,11 +145,11 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         }
 
         let message = format!(
-            "not executed: the update of '{}{key}' conflicted with other writers {MAX_UPDATE_ATTEMPTS} times; retry",
+            "the update of '{}{key}' conflicted with other writers {MAX_UPDATE_ATTEMPTS} times; retry",
             self.prefix
         );
 
-        Err(ServiceError::new(ErrorCode::Overloaded, message).into())
+        Err(ServiceError::not_executed(ErrorCode::Overloaded, message).into())
     }
 
     /// Returns all keys, in unspecified order. Every key that exists throughout the call is included.

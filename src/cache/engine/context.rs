@@ -98,7 +98,7 @@ impl<'a> CommandContext<'a> {
         now: Time,
     ) -> Result<(), ServiceError> {
         if self.needs_confirmed_entry && data.outbox.pending(self.key).is_some() {
-            return Err(ServiceError::new(NOT_LOADED, "not executed: the database has not confirmed the entry; retry"));
+            return Err(ServiceError::not_executed(NOT_LOADED, "the database has not confirmed the entry; retry"));
         }
 
         let is_known = || match entry {
@@ -109,7 +109,7 @@ impl<'a> CommandContext<'a> {
             return Ok(());
         }
 
-        Err(ServiceError::new(NOT_LOADED, "not executed: the entry was evicted before it could be read; retry"))
+        Err(ServiceError::not_executed(NOT_LOADED, "the entry was evicted before it could be read; retry"))
     }
 
     /// The TTL of a new value: the requested one, or else the ring's default, or else the backing store's.

@@ -224,8 +224,7 @@ impl BackedPrefix {
 impl AppliedCommand {
     #[cold]
     pub(in crate::cache) fn panicked() -> Self {
-        let message = "outcome unknown: the cache panicked while executing the request";
-        let error = ServiceError::new(ErrorCode::Unknown, message);
+        let error = ServiceError::outcome_unknown("the cache panicked while executing the request");
 
         Self { result: Err(error.into()), level: Consistency::Eventual, is_throttled: false }
     }
@@ -292,5 +291,5 @@ pub(in crate::cache) fn native_dedup_key(
 fn require_capability(grant: &Grant, capability: Capability, feature: &str) -> Result<(), ServiceError> {
     let Some(node) = grant.log().and_then(|log| log.member_without(capability)) else { return Ok(()) };
 
-    Err(ServiceError::new(UNAVAILABLE, format!("not executed: {feature} need support on every node; upgrade '{node}'")))
+    Err(ServiceError::not_executed(UNAVAILABLE, format!("{feature} need support on every node; upgrade '{node}'")))
 }

@@ -48,7 +48,7 @@ fn replay(store: &CacheStore, context: &CommandContext<'_>, dedup_key: &DedupKey
     let data = partition.read();
     RECORDED_CODES.into_iter().find_map(|(code, bits)| {
         let (version, _) = data.dedup.look_up(&altered(dedup_key, bits)).ok()??;
-        Some((ServiceError::new(code, "not executed: an attempt with this request ID was already rejected"), version))
+        Some((ServiceError::not_executed(code, "an attempt with this request ID was already rejected"), version))
     })
 }
 

@@ -164,8 +164,8 @@ pub(super) fn invalidate(
     let version = match context.recorded_outcome(&data)? {
         Some((version, _)) => version,
         None if data.map.has_too_many_invalidations() => {
-            let message = "not executed: too many invalidations are in progress; retry in a few seconds";
-            return Err(ServiceError::new(ErrorCode::Overloaded, message).into());
+            let message = "too many invalidations are in progress; retry in a few seconds";
+            return Err(ServiceError::not_executed(ErrorCode::Overloaded, message).into());
         }
         None => {
             let version = data.next_version(grant.epoch());

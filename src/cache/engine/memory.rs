@@ -63,10 +63,8 @@ impl CacheStore {
             return Ok(());
         }
 
-        Err(ServiceError::new(
-            ErrorCode::Overloaded,
-            "not executed: this node has no memory for the value at the moment; retry",
-        ))
+        let message = "this node has no memory for the value at the moment; retry";
+        Err(ServiceError::not_executed(ErrorCode::Overloaded, message))
     }
 
     /// Rejects an entry that would not fit even with the node's whole memory. `content_len` is the total length of its

@@ -81,9 +81,9 @@ impl MissingStores {
 
         let prefix = String::from_utf8_lossy(prefix);
         let message = format!(
-            "not executed: the key's owner lacks the database that '{peer}' uses for the prefix '{prefix}'; give all \
+            "the key's owner lacks the database that '{peer}' uses for the prefix '{prefix}'; give all \
              nodes the same [store] settings, or run 'nats-ring forget {peer}' if that node is gone"
         );
-        Err(ServiceError::new(ErrorCode::Unavailable, message))
+        Err(ServiceError::not_executed(ErrorCode::Unavailable, message))
     }
 }

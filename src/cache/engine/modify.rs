@@ -16,7 +16,7 @@ use super::writes::{self, NewValue, check_condition, check_condition_or_permit, 
 use crate::cache::model::condition::Condition;
 use crate::cache::model::content_type;
 use crate::cache::model::item::{Item, max_weight};
-use crate::cache::model::limits::{Limits, bad_request};
+use crate::cache::model::limits::Limits;
 use crate::cache::model::merge::{concat_json, merge_patch};
 use crate::cache::model::number::expected_number;
 use crate::cache::model::rejection::RejectedRequest;
@@ -28,7 +28,7 @@ use crate::cache::storage::partition::PartitionData;
 use crate::cache::storage::permits::LoadedValue;
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
-use crate::types::{Decimal, Time, Version};
+use crate::types::{Decimal, ErrorCode, Time, Version};
 
 /// Headroom for a number that grows between the two evaluations.
 const NUMBER_HEADROOM_BYTES: usize = 32;
@@ -366,8 +366,8 @@ fn sum(item: Option<&Item<'_>>, by: Decimal, kind: NumberKind) -> Result<Decimal
     // An integer result must fit in an `i64`.
     let sum = current.checked_add(by).filter(|sum| !sum.is_integer() || sum.to_i64().is_some());
     sum.ok_or_else(|| {
-        bad_request(format!(
-            "not executed: the sum of {current} and {by} is out of range; integers must be from {} to {}, and \
+        inapplicable(&format!(
+            "the sum of {current} and {by} is out of range; integers must be from {} to {}, and \
              decimals can have at most 28 digits",
             i64::MIN,
             i64::MAX
@@ -390,8 +390,8 @@ fn entry_number(item: &Item<'_>, kind: NumberKind) -> Result<Decimal, ServiceErr
             NumberKind::Decimal => expected_number(std::str::from_utf8(item.value).unwrap_or_default().trim_ascii()),
         };
 
-        bad_request(format!(
-            "not executed: incrementing or decrementing needs {expected}, but the entry is {} bytes of {}{quoted}",
+        inapplicable(&format!(
+            "incrementing or decrementing needs {expected}, but the entry is {} bytes of {}{quoted}",
             item.value.len(),
             content_type::as_str(item.content_type)
         ))
@@ -436,17 +436,19 @@ fn appended(item: &Item<'_>, operand: &NewValue<'_>) -> Result<Vec<u8>, ServiceE
 
         let entry_type = content_type::as_str(item.content_type);
         let operand_type = content_type::as_str(operand.content_type);
-        return Err(bad_request(format!(
-            "not executed: cannot append {operand_type} to an entry of type {entry_type}"
-        )));
+        return Err(inapplicable(&format!("cannot append {operand_type} to an entry of type {entry_type}")));
     }
 
     if is_json != [true; 2] {
         return Ok([item.value, operand.bytes].concat());
     }
 
-    concat_json(item.value, operand.bytes)
-        .ok_or_else(|| bad_request("not executed: a JSON append needs two strings or two arrays"))
+    concat_json(item.value, operand.bytes).ok_or_else(|| inapplicable("a JSON append needs two strings or two arrays"))
+}
+
+/// The rejection of a command that does not apply to the entry's current value.
+fn inapplicable(detail: &str) -> ServiceError {
+    ServiceError::not_executed(ErrorCode::BadRequest, detail)
 }
 
 /// The entry's value, if it is JSON.
@@ -456,7 +458,5 @@ fn entry_json<'i>(item: &Item<'i>) -> Result<&'i [u8], ServiceError> {
     }
 
     let content_type = content_type::as_str(item.content_type);
-    Err(bad_request(format!(
-        "not executed: cannot merge into an entry of type {content_type}; store it as application/json first"
-    )))
+    Err(inapplicable(&format!("cannot merge into an entry of type {content_type}; store it as application/json first")))
 }

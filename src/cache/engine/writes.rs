@@ -24,7 +24,7 @@ use crate::cache::storage::partition::{PartitionData, ensure_serving, live_versi
 use crate::cache::storage::permits::LoadedValue;
 use crate::cache::storage::stats::add;
 use crate::replica::ReplicatedChange;
-use crate::service::{Grant, ServiceError, UNKNOWN};
+use crate::service::{Grant, ServiceError};
 use crate::types::{Capability, Time, Version};
 
 /// A value to be stored.
@@ -247,9 +247,9 @@ fn existing_result<T>(
         }
         // The code that callers with their own request IDs have always received.
         (None, Some(_)) => {
-            let message = "outcome unknown: an earlier attempt found an existing entry, which has since been \
+            let message = "an earlier attempt found an existing entry, which has since been \
                            removed; nothing was stored, so send a new request";
-            Err(ServiceError::new(UNKNOWN, message).into())
+            Err(ServiceError::outcome_unknown(message).into())
         }
     }
 }

@@ -139,7 +139,7 @@ impl Condition {
 fn precondition_failed(current: Option<Version>, reason: &str) -> ServiceError {
     let state =
         current.map_or("the key does not exist".to_owned(), |version| format!("the entry has version {version}"));
-    ServiceError::new(PRECONDITION_FAILED, format!("not executed: {reason} ({state})"))
+    ServiceError::not_executed(PRECONDITION_FAILED, [reason, " (", &state, ")"].concat())
 }
 
 /// Whether this is the number of a permit, not the version of an entry.

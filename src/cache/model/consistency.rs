@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use super::limits::bad_request;
 use crate::rpc::trace::{Span, SpanRole};
-use crate::service::{
-    Grant, NOT_ENOUGH_REPLICAS, NotCommitted, Preparation, ReplicationState, Request, ServiceError, UNKNOWN,
-};
+use crate::service::{Grant, NOT_ENOUGH_REPLICAS, NotCommitted, Preparation, ReplicationState, Request, ServiceError};
 use crate::types::{Consistency, ErrorCode, PartitionId, Version, lazy_timeout};
 
 /// The partition's replica counts and the ring's default consistency level.
@@ -60,10 +58,10 @@ pub(in crate::cache) fn too_few_replicas(
     let ReplicationState { in_sync, factor, .. } = *replicas;
     let needed = level.replicas_needed(factor);
 
-    ServiceError::new(
+    ServiceError::not_executed(
         NOT_ENOUGH_REPLICAS,
         format!(
-            "not executed: {level} needs {needed} in-sync replicas of partition {partition}, but it has {in_sync} of \
+            "{level} needs {needed} in-sync replicas of partition {partition}, but it has {in_sync} of \
              {factor}; retry when more nodes are available, or use a lower consistency level"
         ),
     )
@@ -99,11 +97,11 @@ pub(in crate::cache) fn delays_writes(grant: &Grant, remaining: Duration) -> boo
 
 fn replicas_overloaded(partition: PartitionId) -> ServiceError {
     let message = format!(
-        "not executed: the replicas of partition {partition} cannot keep up with the writes; retry later, and check \
+        "the replicas of partition {partition} cannot keep up with the writes; retry later, and check \
          the network between the nodes and NATS"
     );
 
-    ServiceError::new(ErrorCode::Overloaded, message)
+    ServiceError::not_executed(ErrorCode::Overloaded, message)
 }
 
 /// Delays the response to a write while the replicas lag, or while unreplicated writes use too much memory.
@@ -120,7 +118,7 @@ async fn throttle_for_replicas(grant: &Grant, version: Version) -> Result<(), Se
 }
 
 fn unknown_outcome(error: NotCommitted) -> ServiceError {
-    ServiceError::new(UNKNOWN, format!("outcome unknown: {error}; read the key before retrying"))
+    ServiceError::outcome_unknown(format!("{error}; read the key before retrying"))
 }
 
 /// Waits until all writes up to `version` are replicated as `level` requires. Any failure is an unknown outcome.
@@ -136,13 +134,10 @@ pub(in crate::cache) async fn await_replication(
 
     match log.committed(version).await {
         Ok(replicas) if replicas.suffice_for(level) => Ok(()),
-        Ok(ReplicationState { in_sync, factor, .. }) => Err(ServiceError::new(
-            UNKNOWN,
-            format!(
-                "outcome unknown: partition {partition} lost a replica and only {in_sync} of {factor} have the write, \
-                 too few for {level}; the owner executed the request, but its result could still be lost"
-            ),
-        )),
+        Ok(ReplicationState { in_sync, factor, .. }) => Err(ServiceError::outcome_unknown(format!(
+            "partition {partition} lost a replica and only {in_sync} of {factor} have the write, \
+             too few for {level}; the owner executed the request, but its result could still be lost"
+        ))),
         Err(error) => Err(unknown_outcome(error)),
     }
 }
@@ -157,11 +152,11 @@ pub(in crate::cache) fn unconfirmed_rejection(
 ) -> ServiceError {
     let code = &rejection.code;
     let message = format!(
-        "not executed: the request was rejected ({code}) based on a write that has not reached enough replicas of \
+        "the request was rejected ({code}) based on a write that has not reached enough replicas of \
          partition {partition} for {level}; retry"
     );
 
-    ServiceError::new(NOT_ENOUGH_REPLICAS, message)
+    ServiceError::not_executed(NOT_ENOUGH_REPLICAS, message)
 }
 
 /// Parses a consistency level. `source` names the field or header in the error.

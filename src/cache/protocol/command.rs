@@ -21,7 +21,7 @@ use crate::cache::model::limits::{Limits, MAX_PERMIT, bad_request, check_ttl};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags::{is_tagged, media_type_of};
 use crate::service::ServiceError;
-use crate::types::{Consistency, Decimal, Epoch, Time, Version};
+use crate::types::{Consistency, Decimal, Epoch, GET_AND_TOUCH, Time, Version};
 
 /// A request to the owner. Each `content_type` is in stored form: empty for JSON, and followed by any tags.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -396,7 +396,7 @@ impl<'a> Command<'a> {
             Self::Increment { .. } | Self::Add { .. } => "incr",
             Self::GetOrSet { .. } => "get-or-set",
             Self::Exists | Self::MarkUsed => "exists",
-            Self::GetAndTouch { .. } => "get-and-touch",
+            Self::GetAndTouch { .. } => GET_AND_TOUCH,
             Self::GetAndSet { .. } => "get-and-set",
             Self::Take { .. } => "take",
             Self::Append { .. } => "append",

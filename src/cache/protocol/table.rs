@@ -9,7 +9,7 @@ use super::command::Command;
 use crate::cache::model::condition::Condition;
 use crate::cache::model::limits::{DEFAULT_PERMIT_TTL, bad_request};
 use crate::service::ServiceError;
-use crate::types::Decimal;
+use crate::types::{Decimal, GET_AND_TOUCH};
 
 /// The arguments of a request, independent of its wire format.
 #[derive(Debug, Clone, Default)]
@@ -239,7 +239,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         ..READ_DEFAULTS
     },
     Spec {
-        name: "get-and-touch",
+        name: GET_AND_TOUCH,
         about: "Get a key's value and reset its TTL",
         ttl: TakesTtl::Required,
         condition: false,

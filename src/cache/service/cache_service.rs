@@ -4,13 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 #[cfg(feature = "http")]
 use std::sync::{OnceLock, Weak};
+use std::time::Duration;
 
 #[cfg(feature = "testing")]
 use bytes::Bytes;
 
 use super::publisher;
 use super::repair::{RepairHandler, RepairStats};
-use super::sweeper;
 use crate::cache::backing::backing_store::BackingStore;
 use crate::cache::backing::flush::FlushHandler;
 use crate::cache::backing::read_through::LoadHandler;
@@ -31,6 +31,12 @@ use crate::rpc::Bus;
 #[cfg(feature = "testing")]
 use crate::types::Version;
 use crate::types::{Clock, NodeName, PartitionId, Process, RandomSource, RingName, Time, run_catching_panic};
+
+/// The longest interval between sweeps.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum entries examined in one slice of work, after which the sweeper yields to other tasks.
+const ENTRIES_PER_SLICE: usize = 1024;
+const MAX_SLICES_PER_TICK: usize = 64;
 
 /// The names of the basic key operations. [`CacheService::commands`] has the full list.
 pub const OPERATIONS: [&str; 8] = ["get", "set", "delete", "touch", "persist", "inspect", "incr", "get-or-set"];
@@ -253,7 +259,7 @@ impl CacheService {
 impl CacheService {
     /// Removes expired entries periodically until the future is dropped, restarting after a panic.
     pub async fn run_sweeper(self: Arc<Self>) {
-        while run_catching_panic("sweeper", sweeper::run(&self.store)).await {}
+        while run_catching_panic("sweeper", sweep(&self.store)).await {}
     }
 
     /// Runs the loads and writes of the backing stores until the future is dropped. `client` must be a client of this
@@ -281,5 +287,23 @@ impl CacheService {
     /// Publishes this node's changes to the ring's watchers until the future is dropped. Run it alongside the node.
     pub async fn run_change_feed(self: Arc<Self>, bus: Arc<dyn Bus>, ring: RingName) {
         publisher::run(&self.store, &self.node, bus, ring).await;
+    }
+}
+
+/// Removes expired entries, which would otherwise hold memory until they are overwritten or evicted. Never returns.
+async fn sweep(store: &CacheStore) {
+    loop {
+        // Started first, so that a long round is followed by the next at once.
+        let next_tick = tokio::time::sleep(SWEEP_INTERVAL.min(store.clock().longest_sleep()));
+
+        for _ in 0..MAX_SLICES_PER_TICK {
+            if store.sweep(store.now(), ENTRIES_PER_SLICE).examined < ENTRIES_PER_SLICE {
+                break;
+            }
+
+            tokio::task::yield_now().await;
+        }
+
+        next_tick.await;
     }
 }

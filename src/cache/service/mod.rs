@@ -3,10 +3,10 @@
 //! A response is sent only once the write that it depends on is replicated as its consistency level requires. Start at
 //! `request`.
 //!
-//! - `CacheService`: `cache_service` (public API), `request` (the request path), `preparation` (the waits before it),
+//! - `CacheService`: `cache_service` (API, expiry), `request` (the request path), `preparation` (the waits before it),
 //!   `ring_service` and `hooks` (the ring's callbacks).
-//! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy) and `retention` (replicas
-//!   keep what is read), with `comparison` as the owner's side of the last two.
+//! - Background tasks: `publisher` (change feed), `repair` (anti-entropy) and `retention` (replicas keep what is read),
+//!   with `comparison` as the owner's side of the last two.
 //! - `refill` sends the target of a handoff the entries that it has evicted.
 //! - `export` reads a replica's entries for `nats-ring restore`.
 
@@ -22,4 +22,3 @@ pub(super) mod repair;
 pub(super) mod request;
 mod retention;
 mod ring_service;
-mod sweeper;

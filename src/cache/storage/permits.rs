@@ -97,9 +97,8 @@ impl Permits {
         }
 
         if self.outstanding.len() >= PERMITS_MAX {
-            let message =
-                format!("not executed: {PERMITS_MAX} keys of this partition are already being loaded; retry later");
-            return Err(ServiceError::new(ErrorCode::Overloaded, message));
+            let message = format!("{PERMITS_MAX} keys of this partition are already being loaded; retry later");
+            return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
         }
 
         let version = Version { epoch: request.epoch, sequence: request.nonce | PERMIT_BIT };

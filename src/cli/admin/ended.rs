@@ -11,7 +11,7 @@ use crate::cli::common::setting_flags::described_flags;
 use crate::config::parse;
 use crate::coord::nats::NatsStore;
 use crate::coord::revoke_lease;
-use crate::types::NodeName;
+use crate::types::{NodeName, OUTCOME_UNKNOWN};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Run this after a node's process has exited, so that the other nodes take over without waiting for
@@ -66,7 +66,7 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
             report.ended = revoked.map_err(|error| match maybe_applied {
                 true => CliError::new(
                     Code::Unknown,
-                    format!("outcome unknown: the lease may have been revoked ({error}); safe to retry"),
+                    format!("{OUTCOME_UNKNOWN}: the lease may have been revoked ({error}); safe to retry"),
                 ),
                 false => error.into(),
             })?;

@@ -15,10 +15,9 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::cache::MAX_VALUE_BYTES;
-use crate::cli::common::build_notice::BUILD_NOTICE;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
-use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
+use crate::cli::common::output::{BUILD_NOTICE, CommandResult, Output, Table, TableCell};
 use crate::cli::common::setting_flags::described_flags;
 use crate::cli::common::signals::Signals;
 use crate::cli::serve::retain_freed_pages;

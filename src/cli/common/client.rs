@@ -35,7 +35,7 @@ use crate::rpc::{
     Bus, BusError, CallError, Message, PARTLY_APPLIED, REQUEST_ID_HEADER, RETRY_AGE_HEADER, Rejection, RequestError,
     StatedVerdict, subject,
 };
-use crate::types::{ErrorCode, Executed, NodeName, RandomSource, RequestId, RingName};
+use crate::types::{ErrorCode, Executed, NOT_EXECUTED, NodeName, RandomSource, RequestId, RingName};
 
 /// Default for `--timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -401,10 +401,10 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
     let error_code = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
     let (exit_code, verdict, advice) = match (error_code, error_code.executed()) {
         (ErrorCode::NotFound, _) => (Code::NotFound, None, "check the name"),
-        (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, Some("not executed"), "read the entry again"),
+        (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, Some(NOT_EXECUTED), "read the entry again"),
         (ErrorCode::Internal, _) => (Code::Internal, None, "see the log of the node that responded"),
         (_, Executed::No) => (Code::Usage, None, "correct the request"),
-        (_, Executed::NotNow) => (Code::TryAgain, Some("not executed"), "safe to retry"),
+        (_, Executed::NotNow) => (Code::TryAgain, Some(NOT_EXECUTED), "safe to retry"),
         (_, Executed::Before) => (Code::Unknown, Some("already executed"), "read the entry to see the result"),
         (_, Executed::Perhaps) => {
             (Code::Unknown, Some("may have been executed"), "retry only if executing it twice is harmless")

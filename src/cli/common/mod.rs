@@ -7,10 +7,9 @@
 //! - Flags: `setting_flags` and `client` define the shared ones, and `help_headings` groups them.
 //! - Reaching the ring: `login` builds the NATS credentials, `client` sends a request, `response` reads its fields, and
 //!   `http_client` calls a node over HTTP.
-//! - Text: `output`, `status_text` and `build_notice`.
+//! - Text: `output` and `status_text`.
 //! - `incarnation_file`: the `--life-file`, which `serve` writes and `ended` reads.
 
-pub(super) mod build_notice;
 pub(super) mod client;
 pub(super) mod denial;
 pub(super) mod exit;

@@ -55,6 +55,12 @@ pub(in crate::cli) fn printable(text: &str) -> String {
 /// Maximum length of a key, value or other untrusted text in a table cell.
 const CELL_MAX_CHARS: usize = 80;
 
+pub(in crate::cli) const UNOPTIMISED: &str = "note: this is an unoptimised build, several times slower than a \
+    release build; for the fast one, run 'cargo install --locked --path .' or 'cargo build --release'";
+
+/// The line that `dev` and `bench` print in an unoptimised build, so that nobody judges performance by that build.
+pub(in crate::cli) const BUILD_NOTICE: Option<&str> = if cfg!(debug_assertions) { Some(UNOPTIMISED) } else { None };
+
 /// Like `one_line`, but truncates long text.
 pub(in crate::cli) fn truncated_line(text: &str) -> String {
     match text.char_indices().nth(CELL_MAX_CHARS) {

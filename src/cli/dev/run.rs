@@ -26,11 +26,11 @@ use super::status::{self, DevStatus};
 use super::stream::ConsumedStream;
 use super::view::ViewState;
 use super::workspace::{DevWorkspace, find_server, print};
-use crate::cli::common::build_notice::BUILD_NOTICE;
 use crate::cli::common::exit::{CliError, Code};
+use crate::cli::common::output::BUILD_NOTICE;
 use crate::cli::common::signals::Signals;
 use crate::connect::{ConnectOptions, Connection};
-use crate::types::{BootClock, Clock, Time};
+use crate::types::{BootClock, Clock, NOT_EXECUTED, Time};
 
 /// How often the view is redrawn and deadlines are checked.
 const TICK: Duration = Duration::from_millis(200);
@@ -394,7 +394,8 @@ impl Dev {
             Err(reason) => protocol::error_response("bad_request", &reason),
             Ok(ControlCommand::Status) => self.status(),
             Ok(_) if self.pending.len() >= PENDING_MAX => {
-                protocol::error_response("overloaded", "too many commands are pending; not executed: retry later")
+                let message = format!("too many commands are pending; {NOT_EXECUTED}: retry later");
+                protocol::error_response("overloaded", &message)
             }
             Ok(command) => match self.execute(command, reply.clone()) {
                 Ok(()) => return,

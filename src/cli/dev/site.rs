@@ -129,7 +129,7 @@ impl SiteHandler {
             );
         }
 
-        Err(ServiceError::new(ErrorCode::Unavailable, "not executed: no node is running; safe to retry"))
+        Err(ServiceError::safe_to_retry("no node is running"))
     }
 
     /// A frozen node keeps its connections open.
@@ -155,9 +155,7 @@ async fn buffered(request: Request) -> Result<Request<Full<Bytes>>, ServiceError
 }
 
 fn no_response(node: SocketAddr) -> ServiceError {
-    let message = format!("outcome unknown: the node at {node} did not respond; retry with the same Idempotency-Key");
-
-    ServiceError::new(ErrorCode::Unknown, message)
+    ServiceError::outcome_unknown(format!("the node at {node} did not respond; retry with the same Idempotency-Key"))
 }
 
 /// `None` for a hidden file, and for one outside the directory.

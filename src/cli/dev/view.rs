@@ -303,7 +303,7 @@ mod tests {
     use ratatui::buffer::Buffer;
 
     use super::*;
-    use crate::cli::common::build_notice::UNOPTIMISED;
+    use crate::cli::common::output::UNOPTIMISED;
     use crate::cli::dev::poll::{PolledMove, PolledPartition, PolledStatus};
     use crate::types::Time;
 

@@ -3,6 +3,7 @@
 //! Counts slow-consumer events, signals state changes and retains the last error. Server errors are logged, because a
 //! permissions violation would otherwise appear only as a timeout.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,7 +14,6 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::lost_subscriptions::{LostSubscriptions, Resubscribe};
-use super::resubscribe::{ResubscribeRequests, RetryCounts};
 use super::server_choice::ServerChoice;
 use crate::connect::options::ResolvedOptions;
 use crate::connect::raw::protocol::{SubscriptionError, denied_publish};
@@ -270,5 +270,31 @@ impl ConnectionEvents {
     /// Clears the last error. Called when the connection works again.
     pub(in crate::connect) fn clear_last_error(&self) {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+}
+
+/// The number of retries so far, by subject. Counts let a reader that was busy notice a retry later.
+type RetryCounts = BTreeMap<String, u64>;
+
+/// The requests to subscribe to one subject again.
+pub(crate) struct ResubscribeRequests {
+    counts: watch::Receiver<RetryCounts>,
+    subject: String,
+    seen: Option<u64>,
+}
+
+impl ResubscribeRequests {
+    fn new(counts: watch::Receiver<RetryCounts>, subject: &str) -> Self {
+        let seen = counts.borrow().get(subject).copied();
+        Self { counts, subject: subject.to_owned(), seen }
+    }
+
+    /// Waits for the next request. Returns `None` once the connection is dropped.
+    pub(crate) async fn next(&mut self) -> Option<()> {
+        let Self { counts, subject, seen } = self;
+        let counts = counts.wait_for(|counts| counts.get(subject.as_str()) != seen.as_ref()).await.ok()?;
+        *seen = counts.get(subject.as_str()).copied();
+
+        Some(())
     }
 }

@@ -3,7 +3,7 @@
 //! `events` receives the NATS client's events. The client can drop them, so its state is also polled. Watchers are
 //! notified of every reconnect, even if the outage itself was too short to be seen. Start at `LinkMonitor`.
 //!
-//! `lost_subscriptions` schedules the retries of subscriptions that the server has rejected, and `resubscribe` passes
+//! `lost_subscriptions` schedules the retries of subscriptions that the server has rejected, and `events` passes
 //! them to their readers. `payload_limit` holds the size limit for messages. `server_choice` chooses the server for
 //! each connection attempt.
 
@@ -12,7 +12,6 @@ mod denials;
 mod events;
 mod lost_subscriptions;
 mod payload_limit;
-mod resubscribe;
 mod server_choice;
 
 use std::sync::Arc;
@@ -30,9 +29,9 @@ use crate::types::{BootClock, spawn_boxed};
 #[cfg(feature = "cli")]
 pub(crate) use denials::{DeniedSubject, watch_denials};
 pub(super) use events::ConnectionEvents;
+pub(crate) use events::ResubscribeRequests;
 pub(super) use lost_subscriptions::{Resubscribe, resubscribe_delay};
 pub(super) use payload_limit::PayloadLimit;
-pub(crate) use resubscribe::ResubscribeRequests;
 pub(super) use server_choice::ServerChoice;
 
 /// How often the state is polled, in case an event was dropped.

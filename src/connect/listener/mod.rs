@@ -9,7 +9,6 @@
 //! only while that connection is up, because another server may not yet know of the requester's inbox subscription. In
 //! a cluster, responses are sent on the listener's connection too. Start at `run`.
 
-mod admission;
 mod age_bound;
 mod subscriptions;
 
@@ -32,7 +31,7 @@ use crate::connect::raw::{Dialled, dial_beside, send};
 use crate::types::{BootClock, Clock, Throttle, Time, spawn_boxed};
 use age_bound::AgeBound;
 pub(crate) use age_bound::{AGE_PROBE_INTERVAL, backlog_time_after};
-use subscriptions::ListenerSubscriptions;
+use subscriptions::{BufferedMessage, ListenerSubscriptions};
 
 /// Buffer space to reserve when less than `READ_BYTES_MIN` is left. Reserving allocates a new buffer while a message
 /// still refers to the old one.
@@ -76,7 +75,7 @@ pub(crate) struct ListenerSubscription {
     listener: Listener,
     /// The subscription's ID in the NATS protocol.
     sid: u64,
-    messages: mpsc::Receiver<admission::BufferedMessage>,
+    messages: mpsc::Receiver<BufferedMessage>,
     /// The server received the last message that was read after this time.
     sent_after: Time,
 }

@@ -7,13 +7,13 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
+use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::admission::{BufferedMessage, admit};
 use super::age_bound::AgeBound;
 use crate::connect::raw::protocol::{RawMessage, SubscriptionError};
-use crate::types::{BootClock, Clock, Time};
+use crate::types::{AdmissionBudget, BootClock, BudgetPermit, Clock, OVERLOADED_HEADER, Time};
 
 /// Largest message count that servers accept in `UNSUB`. A larger count unsubscribes immediately.
 const UNSUB_COUNT_MAX: u64 = 999_999_999;
@@ -332,6 +332,34 @@ impl ListenerSubscriptions {
 
     pub(super) fn take_unsent(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.unsent)
+    }
+}
+
+/// A message in a subscription's buffer.
+pub(super) struct BufferedMessage {
+    pub(super) message: RawMessage,
+    /// The server received the message after this time.
+    pub(super) sent_after: Time,
+    pub(super) _memory: Option<BudgetPermit>,
+}
+
+/// Counts the message against the admission budget. Returns it, or a marked copy without content if it does not fit.
+///
+/// The listener cannot stop reading when the budget is full, because the server would disconnect it and discard
+/// requests without a response. It drops the payload instead, and the reader responds with `overloaded`.
+fn admit(message: RawMessage) -> (RawMessage, Option<BudgetPermit>) {
+    let address_bytes = message.subject.len() + message.reply.as_ref().map_or(0, Bytes::len);
+    match AdmissionBudget::process().admit_message(address_bytes, message.headers.len() + message.payload.len()) {
+        Ok(permit) => (message, Some(permit)),
+        Err(permit) => {
+            // Copied, because a slice would keep the whole read buffer alive.
+            let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
+            let subject = copy(&message.subject);
+            let reply = message.reply.as_ref().map(copy);
+            let headers = format!("NATS/1.0\r\n{OVERLOADED_HEADER}: 1\r\n\r\n").into();
+
+            (RawMessage { subject, reply, headers, payload: Bytes::new() }, Some(permit))
+        }
     }
 }
 

@@ -38,10 +38,10 @@ impl WatchPermit {
         let limit = state.watch_limit;
         if others >= limit.count {
             let message = format!(
-                "not executed: this node has its limit of {} watches; use another node, or raise {}",
+                "this node has its limit of {} watches; use another node, or raise {}",
                 limit.count, limit.resource
             );
-            return Err(ServiceError::new(ErrorCode::Overloaded, message));
+            return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
         }
 
         Ok(permit)

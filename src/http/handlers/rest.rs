@@ -306,12 +306,9 @@ fn not_found(staleness: Option<Duration>) -> Response {
 
 /// Rejects other patch formats, since applying one as a merge patch would corrupt the value.
 fn unsupported_patch_type(media_type: &str) -> ApiError {
-    let message = format!(
-        "not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'",
-        media_type.escape_debug()
-    );
+    let message = format!("PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'", media_type.escape_debug());
 
-    ApiError::new(ErrorCode::UnsupportedMediaType, message)
+    ApiError::not_executed(ErrorCode::UnsupportedMediaType, &message)
         .with_header(HeaderName::from_static("accept-patch"), MERGE_PATCH)
 }
 

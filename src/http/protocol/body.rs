@@ -86,15 +86,15 @@ impl BodyReader {
 
             if reservation.is_none() {
                 discard_unread(headers, &mut body).await;
-                return Err(ApiError::overloaded(format!(
-                    "not executed: this node had no free memory for request bodies for {memory_timeout:?}; retry later"
-                )));
+                let message =
+                    format!("this node had no free memory for request bodies for {memory_timeout:?}; retry later");
+                return Err(ApiError::not_executed(ErrorCode::Overloaded, &message));
             }
         }
 
         lazy_timeout(body_timeout, pin!(self.read_frames(reservation, body))).await.unwrap_or_else(|| {
-            let message = format!("not executed: the request body did not arrive within {body_timeout:?}");
-            Err(ApiError::new(ErrorCode::Timeout, message))
+            let message = format!("the request body did not arrive within {body_timeout:?}");
+            Err(ApiError::not_executed(ErrorCode::Timeout, &message))
         })
     }
 

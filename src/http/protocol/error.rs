@@ -30,13 +30,17 @@ impl ApiError {
         ServiceError::new(code, message).into()
     }
 
+    pub(in crate::http) fn not_executed(code: ErrorCode, detail: &str) -> Self {
+        ServiceError::not_executed(code, detail).into()
+    }
+
     pub(in crate::http) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::BadRequest, message)
     }
 
     /// The rejection of a request whose sender is known, but not allowed to send it.
-    pub(in crate::http) fn forbidden(message: impl Into<String>) -> Self {
-        Self { status: StatusCode::FORBIDDEN, ..Self::new(ErrorCode::Unauthorized, message) }
+    pub(in crate::http) fn forbidden(detail: &str) -> Self {
+        Self { status: StatusCode::FORBIDDEN, ..Self::not_executed(ErrorCode::Unauthorized, detail) }
     }
 
     pub(in crate::http) fn unavailable(message: impl Into<String>) -> Self {
@@ -49,7 +53,7 @@ impl ApiError {
 
     /// The rejection of a request whose response has no room in the admission budget.
     pub(in crate::http) fn no_memory_for_response() -> Self {
-        Self::overloaded("not executed: this node has no free memory for large responses; retry later")
+        Self::not_executed(ErrorCode::Overloaded, "this node has no free memory for large responses; retry later")
     }
 
     /// Adds a top-level field beside `error`.

@@ -11,7 +11,7 @@ use super::error::ApiError;
 use super::headers::{etag, set_value_type};
 use super::limits::UNCOUNTED_BYTES;
 use crate::cache::{ContentType, Version};
-use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode, OUTCOME_UNKNOWN};
 
 /// The most headers that a request may have for its map to be reused. The connection keeps the map while it is active.
 const REUSED_HEADERS_MAX: usize = 24;
@@ -69,7 +69,7 @@ pub(in crate::http) async fn admit_response(
     let (mut head, body) = response.into_parts();
     let bytes = match to_bytes(body, usize::MAX).await {
         Ok(bytes) => bytes,
-        Err(error) => return ApiError::new(ErrorCode::Internal, format!("outcome unknown: {error}")).into_response(),
+        Err(error) => return ApiError::new(ErrorCode::Internal, format!("{OUTCOME_UNKNOWN}: {error}")).into_response(),
     };
 
     let permit = match head.extensions.remove::<Arc<BudgetPermit>>().and_then(Arc::into_inner) {

@@ -85,8 +85,8 @@ impl Principal {
 
     pub(in crate::http) fn require_role(&self, role: TokenRole) -> Result<(), ApiError> {
         match self.rights() {
-            Some(rights) if rights.role < role => Err(ApiError::forbidden(format!(
-                "not executed: token '{}' has the role {}, but this request needs the role {}",
+            Some(rights) if rights.role < role => Err(ApiError::forbidden(&format!(
+                "token '{}' has the role {}, but this request needs the role {}",
                 rights.name,
                 rights.role.name(),
                 role.name()
@@ -130,9 +130,8 @@ impl Principal {
         let prefixes = self.rights().and_then(|rights| rights.prefixes.as_deref()).unwrap_or_default();
         let prefixes = Vec::from_iter(prefixes.iter().map(|prefix| quoted(prefix.as_bytes()))).join(" or ");
 
-        ApiError::forbidden(format!(
-            "not executed: token '{name}' is limited to keys that start with {prefixes}, but this request needs \
-             {needed}"
+        ApiError::forbidden(&format!(
+            "token '{name}' is limited to keys that start with {prefixes}, but this request needs {needed}"
         ))
     }
 }

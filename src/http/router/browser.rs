@@ -143,10 +143,7 @@ impl BrowserPolicy {
             return BrowserDecision::Handle(None);
         }
 
-        respond(
-            forbidden("not executed: requests from this web page's origin are not allowed; see --cors-origin"),
-            None,
-        )
+        respond(forbidden("requests from this web page's origin are not allowed; see --cors-origin"), None)
     }
 
     /// `origin` is that of the request, if it is allowed.
@@ -218,7 +215,7 @@ impl BrowserPolicy {
         let name = request.uri().host().unwrap_or(authority.host()).trim_end_matches('.');
         let is_allowed =
             is_address(name) || self.hosts.iter().any(|host| host == ANY || host.eq_ignore_ascii_case(name));
-        (!is_allowed).then(|| forbidden("not executed: this node does not accept the name in Host; see --allowed-host"))
+        (!is_allowed).then(|| forbidden("this node does not accept the name in Host; see --allowed-host"))
     }
 }
 
@@ -253,7 +250,7 @@ pub(super) async fn reject_forged_post(request: Request, next: Next) -> Response
         && is_cross_origin(request.headers())
         && !request.headers().get(header::CONTENT_TYPE).is_some_and(is_json)
     {
-        return forbidden("not executed: requests from this web page's origin are not allowed; see BrowserPolicy");
+        return forbidden("requests from this web page's origin are not allowed; see BrowserPolicy");
     }
 
     next.run(request).await

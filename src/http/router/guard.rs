@@ -20,7 +20,7 @@ use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::lines_of;
 use crate::http::protocol::response::{admit_response, needs_admission};
 use crate::rpc::trace::{Span, TRACE_HEADER, with_trace_context};
-use crate::types::{AdmissionBudget, ErrorCode, lazy_timeout};
+use crate::types::{AdmissionBudget, ErrorCode, OUTCOME_UNKNOWN, lazy_timeout};
 
 /// Probes and scrapes. They are never rejected for lack of memory, and are too frequent to trace.
 pub(in crate::http) const PROBE_PATHS: [&str; 3] = ["/health", "/ready", "/metrics"];
@@ -91,12 +91,13 @@ impl RequestGuard {
             Some(output) => output.into_response(),
             None if ended.is_some() => {
                 tracing::error!("an HTTP request handler panicked");
-                let message = "outcome unknown: internal error on this node; the request may have been executed";
+                let message =
+                    format!("{OUTCOME_UNKNOWN}: internal error on this node; the request may have been executed");
                 ApiError::new(ErrorCode::Internal, message).into_response()
             }
             None => {
                 let message =
-                    format!("outcome unknown: no response within {timeout:?}; the request may have been executed");
+                    format!("{OUTCOME_UNKNOWN}: no response within {timeout:?}; the request may have been executed");
                 ApiError::new(ErrorCode::Unknown, message).into_response()
             }
         };

@@ -37,7 +37,7 @@ use crate::http::router::{AppSlot, PROBE_PATHS};
 use crate::metrics::traffic::{self, CloseReason};
 use crate::rpc::server::error_body;
 use crate::rpc::{Pauses, WriteLimit};
-use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, ErrorCode, Throttle};
+use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, ErrorCode, NOT_EXECUTED, Throttle};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each step of a connection that has only a spare slot, and for sending a rejection.
@@ -449,8 +449,9 @@ fn is_probe(start: &[u8]) -> bool {
 
 /// Responds with `overloaded` and closes the connection, without the buffers that parsing the request would need.
 async fn reject(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let message = "not executed: this node has too many busy HTTP connections; retry later or use another node";
-    let body = error_body(ErrorCode::Overloaded.as_str(), message);
+    let message =
+        format!("{NOT_EXECUTED}: this node has too many busy HTTP connections; retry later or use another node");
+    let body = error_body(ErrorCode::Overloaded.as_str(), &message);
     let head = format!(
         "HTTP/1.1 429 Too Many Requests\r\nretry-after: 1\r\nconnection: close\r\ncontent-type: application/json\r\n\
          content-length: {}\r\n\r\n",

@@ -24,7 +24,7 @@ use crate::rpc::{
     subject,
 };
 use crate::service::{Form, Request, ServiceError};
-use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
+use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, OUTCOME_UNKNOWN, ReadFrom, RequestId};
 
 /// Header in which a plain client gives its timeout, in milliseconds.
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
@@ -267,9 +267,8 @@ impl Ingress {
         let query = query.to_owned();
 
         self.tasks.spawn(async move {
-            let message = "outcome unknown: the request timed out and may have been partly executed; check its effect \
-                           before retrying";
-            let timed_out = || Err(ServiceError::new(ErrorCode::Unknown, message));
+            let message = "the request timed out and may have been partly executed; check its effect before retrying";
+            let timed_out = || Err(ServiceError::outcome_unknown(message));
             let result = tokio::time::timeout(MAX_TIMEOUT, response).await.unwrap_or_else(|_| timed_out());
             let result = result.inspect_err(|error| micro.record_error(&query, &error.message));
 
@@ -325,7 +324,7 @@ fn catch_service_panic<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Res
     outcome.unwrap_or_else(|_| {
         Err(ServiceError::new(
             ErrorCode::Internal,
-            "outcome unknown: the service panicked while handling the request; see the node's log",
+            format!("{OUTCOME_UNKNOWN}: the service panicked while handling the request; see the node's log"),
         ))
     })
 }

@@ -3,7 +3,7 @@
 //!
 //! `monitor` probes one peer at a time. If a probe stays unanswered, it takes a `survey` of what each server reaches.
 //! The pure function in `decision` then chooses to stay, to change server or to yield, and names the `fault`. `peers`
-//! selects the peers to probe, and `succession` keeps a node with the last replica from yielding. Only processes on real
+//! selects the peers to probe, and the survey keeps a node with the last replica from yielding. Only processes on real
 //! NATS run this. Start at `decision::decide`.
 
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never grant ownership.
@@ -12,7 +12,6 @@ mod decision;
 mod fault;
 mod monitor;
 mod peers;
-mod succession;
 mod survey;
 #[cfg(test)]
 mod tests;

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::decision::{Arrival, Observations, PeerObservation, Reach};
 use super::peers::{Participant, PeerBook};
-use super::succession::has_successors;
 use crate::connect::{Connection, Probe, ScoutReport, ScoutTask, Traffic};
 use crate::rpc::wire::link_probe::ProbeReport;
 use crate::rpc::wire::peer_probe::{PeerReport, peer_probe, witness_probe};
@@ -20,6 +19,9 @@ use crate::types::{NodeId, RingName, SharedSort};
 const GRACE: Duration = Duration::from_millis(50);
 /// With a single server, scouts are sent only if a large message takes longer than this.
 const PROMPT_ECHO: Duration = Duration::from_millis(250);
+/// For `has_successors`. Few enough that the requests, and the responses, fit in one packet.
+const CONCURRENT_PROBES: usize = 3;
+const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The means to send probes.
 pub(super) struct Prober {
@@ -196,4 +198,32 @@ fn arrival_between(before: Traffic, after: Traffic) -> Arrival {
     } else {
         Arrival::Nothing
     }
+}
+
+/// Whether each of `sets` has a member that works, so that this node can yield without loss. The data connection may be
+/// useless by now, so this sends only small messages, on the heartbeat connection. The caller sets the time limit.
+async fn has_successors(heartbeat: &Connection, ring: &RingName, mut sets: Vec<Vec<NodeId>>) -> bool {
+    while let Some(set) = sets.iter().min_by_key(|set| set.len()) {
+        let candidates = Vec::from_iter(set.iter().take(CONCURRENT_PROBES).cloned());
+        if candidates.is_empty() {
+            return false;
+        }
+
+        let results = join_all(candidates.iter().map(|node| works(heartbeat, ring, node))).await;
+        for (node, works) in candidates.iter().zip(results) {
+            if works {
+                sets.retain(|set| !set.contains(node));
+            } else {
+                sets.iter_mut().for_each(|set| set.retain(|member| member != node));
+            }
+        }
+    }
+
+    true
+}
+
+/// As its own witness, the node must pass a large message to its server and back.
+async fn works(heartbeat: &Connection, ring: &RingName, node: &NodeId) -> bool {
+    let response = timeout(PROBE_TIMEOUT, heartbeat.probe(&witness_probe(ring, node, node))).await;
+    response.ok().as_ref().and_then(PeerReport::decode).is_some_and(|report| !report.is_cut_off)
 }

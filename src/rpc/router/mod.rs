@@ -39,13 +39,11 @@ use crate::health::HealthBoard;
 use crate::rpc::routes::{LinkIo, RouteTable};
 use crate::rpc::server::{Job, Refusal, RequestObserver, ResponseTarget, Server, Unobserved};
 use crate::rpc::trace::trace_context;
-use crate::rpc::wire::{
-    Bus, CallError, CallOptions, Caller, OneCall, Rejection, ReplicaReadReason, Reply, Resend, may_write,
-};
+use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, Rejection, ReplicaReadReason, Reply, Resend};
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
 use crate::types::{
     Backoff, Clock, Epoch, KeyHash, PartitionCount, PartitionId, Process, RandomSource, ReadFrom, RequestId, Striped,
-    Time, lazy_timeout,
+    Time, lazy_timeout, may_write,
 };
 
 use attempt::{AttemptOutcome, EarlierAttempts, RemoteRequest, StartedAttempt, outcome_of_rejection, unknown_error};

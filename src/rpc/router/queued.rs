@@ -20,8 +20,8 @@ use crate::rpc::routes::{PreparedRoute, Route};
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::DedupHead;
 use crate::rpc::wire::outgoing_head::OutgoingHead;
-use crate::rpc::wire::{CallError, CallOptions, Caller, QueuedRequest, Reply, Resend, may_write};
-use crate::types::{PartitionId, ReadFrom, RequestId, Time};
+use crate::rpc::wire::{CallError, CallOptions, Caller, QueuedRequest, Reply, Resend};
+use crate::types::{PartitionId, ReadFrom, RequestId, Time, may_write};
 
 /// A call with a shorter timeout needs a timer from the start, or it might pass its deadline before it is late.
 const MIN_TIMEOUT: Duration = Duration::from_millis(100);

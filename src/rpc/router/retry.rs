@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use crate::rpc::wire::{CallError, Rejection, RejectionScope, Resend, may_write};
+use crate::rpc::wire::{CallError, Rejection, RejectionScope, Resend};
 use crate::service::ServiceError;
-use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time};
+use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time, may_write};
 
 /// How long the first attempt waits for a response before a retry. Doubles with each attempt.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -184,6 +184,7 @@ impl RetryState {
 mod tests {
     use super::*;
     use crate::service::REQUEST_ID_REUSED;
+    use crate::types::GET_AND_TOUCH;
     use crate::types::RandomSource;
 
     const PARTITION: PartitionId = PartitionId::new(0);
@@ -260,7 +261,7 @@ mod tests {
 
     #[test]
     fn an_unanswered_get_and_touch_has_an_unknown_outcome() {
-        let mut touches = RetryState::new(Resend::Read, "get-and-touch", || unreachable!());
+        let mut touches = RetryState::new(Resend::Read, GET_AND_TOUCH, || unreachable!());
         touches.record_unanswered("silence".to_owned());
 
         assert_eq!(touches.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unknown");

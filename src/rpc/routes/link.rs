@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use super::link_state::{COUNTED_MIN_BYTES, Demand, LinkState, Probe};
 use crate::rpc::wire::envelope::CallTiming;
 use crate::rpc::wire::link_probe::{LINK_PROBE, ProbeReport};
-use crate::rpc::wire::{Bus, DEADLINE_PASSED, RequestError, WRITE_TIMEOUT, may_write};
-use crate::types::{Clock, NodeId, Process, Time};
+use crate::rpc::wire::{Bus, DEADLINE_PASSED, RequestError, WRITE_TIMEOUT};
+use crate::types::{Clock, NodeId, Process, Time, may_write};
 
 /// How often a waiting request checks its time limits, and whether a probe must be repeated.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -30,7 +30,7 @@ use super::{PartitionMode, RequestSlot, Server};
 use crate::rpc::wire::Rejection;
 use crate::service::{Grant, Preparation, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, ErrorCode, PartitionId, Time, lazy_timeout};
+use crate::types::{Epoch, ErrorCode, OUTCOME_UNKNOWN, PartitionId, Time, lazy_timeout};
 
 /// How long a suspended owner executes writes after its followers have responded, before it asks them again.
 const FOLLOWERS_REACHED_TTL: Duration = Duration::from_millis(250);
@@ -354,7 +354,7 @@ impl KeyPermit {
             }
 
             result.unwrap_or_else(|| {
-                let reason = "the node left the ring during the execution; outcome unknown";
+                let reason = format!("the node left the ring during the execution; {OUTCOME_UNKNOWN}");
                 (Err(ServiceError::new(ErrorCode::Unknown, reason)), None)
             })
         })

@@ -61,9 +61,6 @@ pub(crate) fn retryable_if_offered(
         return error;
     }
 
-    let message = format!(
-        "not executed: only other nodes have the operation '{operation}', as during a rolling deploy; safe to retry"
-    );
-
-    ServiceError::new(ErrorCode::Unavailable, message)
+    let cause = format!("only other nodes have the operation '{operation}', as during a rolling deploy");
+    ServiceError::safe_to_retry(&cause)
 }

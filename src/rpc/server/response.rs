@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use crate::rpc::wire::envelope::{ReplyHead, seal};
 use crate::rpc::wire::{Bus, BusError, Headers, Message, Reply, reply_relay};
 use crate::service::ServiceError;
-use crate::types::{Epoch, ErrorCode, NodeId, PartitionId, http_status_of};
+use crate::types::{Epoch, ErrorCode, NOT_EXECUTED, NodeId, OUTCOME_UNKNOWN, PartitionId, http_status_of};
 
 /// A smaller response to a plain client never waits for the link.
 pub(crate) const LARGE_RESPONSE_BYTES: usize = 4 * 1024;
@@ -43,7 +43,7 @@ impl Refusal {
     /// Like `NotExecuted`, but ends the call. A router's retry would have no time for its response, and turn "not
     /// executed" into "unknown".
     pub(super) fn out_of_time(reason: &str) -> Self {
-        Self::Service(ServiceError::new(ErrorCode::Unavailable, format!("not executed: {reason}; safe to retry")))
+        Self::Service(ServiceError::safe_to_retry(reason))
     }
 
     pub(crate) fn link_saturated() -> Self {
@@ -72,10 +72,10 @@ impl Refusal {
     fn plain_text(&self) -> String {
         match self {
             Self::Service(error) => error.message.clone(),
-            Self::NotExecuted(reason) => format!("not executed: {reason}; safe to retry"),
-            Self::Overloaded(reason) => format!("not executed: {reason}; retry later"),
+            Self::NotExecuted(reason) => format!("{NOT_EXECUTED}: {reason}; safe to retry"),
+            Self::Overloaded(reason) => format!("{NOT_EXECUTED}: {reason}; retry later"),
             Self::Unknown(reason) => format!(
-                "outcome unknown: {reason}; the request may have been executed, so check its effect before retrying"
+                "{OUTCOME_UNKNOWN}: {reason}; the request may have been executed, so check its effect before retrying"
             ),
         }
     }

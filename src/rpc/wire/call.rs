@@ -9,7 +9,10 @@ use futures::StreamExt;
 use serde::de::DeserializeOwned;
 
 use crate::service::ServiceError;
-use crate::types::{Epoch, ErrorCode, Executed, NodeName, PartitionCount, PartitionId, ReadFrom, RequestId};
+use crate::types::{
+    Epoch, ErrorCode, Executed, NOT_EXECUTED, NodeName, OUTCOME_UNKNOWN, PartitionCount, PartitionId, ReadFrom,
+    RequestId,
+};
 
 /// Header with a plain client's request ID. Retries with the same ID are executed only once.
 pub(crate) const REQUEST_ID_HEADER: &str = "Nats-Ring-Request-Id";
@@ -78,7 +81,7 @@ impl Reply {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Not executed: no owner could be reached within the caller's time.
-    #[error("not executed: partition {partition} could not be served within {waited:?}: {reason}; safe to retry")]
+    #[error("{NOT_EXECUTED}: partition {partition} could not be served within {waited:?}: {reason}; safe to retry")]
     Unavailable {
         /// The key's partition.
         partition: PartitionId,
@@ -88,7 +91,7 @@ pub enum CallError {
         reason: String,
     },
     /// Not executed: a limit was reached.
-    #[error("not executed: partition {partition} is overloaded: {reason}; retry later")]
+    #[error("{NOT_EXECUTED}: partition {partition} is overloaded: {reason}; retry later")]
     Overloaded {
         /// The key's partition.
         partition: PartitionId,
@@ -97,7 +100,7 @@ pub enum CallError {
     },
     /// The call was sent, but its outcome is unknown: it may have been executed.
     #[error(
-        "outcome unknown: {reason} (partition {partition}); the request may have been executed, so check its effect \
+        "{OUTCOME_UNKNOWN}: {reason} (partition {partition}); the request may have been executed, so check its effect \
          before retrying"
     )]
     Unknown {
@@ -107,7 +110,7 @@ pub enum CallError {
         reason: String,
     },
     /// Not executed: the request does not fit a message, or is a read in a batch whose responses are over their limit.
-    #[error("not executed: {}", describe_too_large(*.size, *.limit))]
+    #[error("{NOT_EXECUTED}: {}", describe_too_large(*.size, *.limit))]
     TooLarge {
         /// The request's size, including its envelope, or the size of the batch's responses.
         size: usize,
@@ -173,13 +176,6 @@ pub enum Resend {
     /// The service deduplicates by [`Request::once`](crate::service::Request::once) and replays its response. With
     /// `None`, a request ID is generated.
     Once(Option<RequestId>),
-}
-
-/// Whether a call may change data. The cache's `get-and-touch` does, although it is retried like a read, and `Resend`
-/// cannot gain a variant for it.
-#[inline]
-pub(in crate::rpc) fn may_write(is_retried_as_read: bool, operation: &str) -> bool {
-    !is_retried_as_read || operation == "get-and-touch"
 }
 
 /// Options for a call.

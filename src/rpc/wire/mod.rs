@@ -36,7 +36,6 @@ pub(crate) use batch::BATCH_OPERATION;
 pub(super) use bus::OwnerResponse;
 pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub(crate) use call::REQUEST_ID_HEADER;
-pub(super) use call::may_write;
 pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use call::{DEADLINE_PASSED, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
 pub(super) use rejection::RejectionScope;

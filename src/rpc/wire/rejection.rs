@@ -2,16 +2,15 @@
 //!
 //! The wire format has only a code and a message, so these facts travel in the message's wording. Nodes of different
 //! releases match on that wording, so it must not change. No other file may search a message for it, which
-//! `tests/architecture/wording.rs` checks.
+//! `tests/architecture/wording.rs` checks. `ServiceError::not_executed` and `outcome_unknown` write the verdicts.
 
 use crate::service::ServiceError;
-use crate::types::ErrorCode;
+use crate::types::{ErrorCode, NOT_EXECUTED, OUTCOME_UNKNOWN};
 
 /// Ends the message of a rejection that holds for every attempt of the request.
 const FINAL_SUFFIX: &str = "; no other attempt was or will be executed";
 /// Ends the message of a request that the owner should repeat. It is removed before the error leaves the node.
 const DEFERRED_SUFFIX: &str = "\0deferred";
-const NOT_EXECUTED_PREFIX: &str = "not executed: ";
 /// Part of the message for a cache command that the owner cannot decode.
 pub(crate) const UNKNOWN_COMMAND: &str = "unknown operation";
 /// The verdict and advice for an invalidation that failed on only some partitions.
@@ -104,24 +103,26 @@ impl<'a> Rejection<'a> {
     /// The message without its verdict ("not executed", "outcome unknown") and advice ("safe to retry"). Those hold for
     /// one attempt and may be wrong for the whole call: a retry can be rejected after the first attempt was executed.
     pub(crate) fn cause(self) -> &'a str {
-        const PREFIXES: [&str; 2] = [NOT_EXECUTED_PREFIX, "outcome unknown: "];
-
         // Older versions say "nothing was executed".
-        const SUFFIXES: [&str; 4] =
-            ["; not executed", "; outcome unknown", "; nothing was executed", ": nothing was executed"];
+        const TRAILING: [(&str, &str); 4] = [
+            ("; ", NOT_EXECUTED),
+            ("; ", OUTCOME_UNKNOWN),
+            ("; ", "nothing was executed"),
+            (": ", "nothing was executed"),
+        ];
 
         let message = self.message;
-        if let Some(rest) = PREFIXES.iter().find_map(|prefix| message.strip_prefix(prefix)) {
+        if let Some(rest) = after_leading(message, NOT_EXECUTED).or_else(|| after_leading(message, OUTCOME_UNKNOWN)) {
             return rest.rsplit_once("; ").map_or(rest, |(cause, _advice)| cause);
         }
 
-        SUFFIXES.iter().find_map(|suffix| message.split_once(suffix)).map_or(message, |(cause, _verdict)| cause)
+        TRAILING.iter().find_map(|(separator, verdict)| before_trailing(message, separator, verdict)).unwrap_or(message)
     }
 
     /// Only fit to select the hints to print. The code, not the wording, decides whether a retry is safe.
     #[cfg(feature = "cli")]
     pub(crate) fn verdict(self) -> StatedVerdict {
-        if self.message.starts_with(NOT_EXECUTED_PREFIX) || self.message.contains("been applied") {
+        if after_leading(self.message, NOT_EXECUTED).is_some() || self.message.contains("been applied") {
             StatedVerdict::AllPartitions
         } else if has_verdict(self.message) {
             StatedVerdict::Unscoped
@@ -160,9 +161,19 @@ impl<'a> Rejection<'a> {
     }
 }
 
+/// The rest of a message that starts with `verdict`.
+fn after_leading<'a>(message: &'a str, verdict: &str) -> Option<&'a str> {
+    message.strip_prefix(verdict)?.strip_prefix(": ")
+}
+
+/// The part of a message before the first `verdict` that follows `separator`.
+fn before_trailing<'a>(message: &'a str, separator: &str, verdict: &str) -> Option<&'a str> {
+    message.match_indices(verdict).find_map(|(start, _)| message[..start].strip_suffix(separator))
+}
+
 #[cfg(feature = "cli")]
 fn has_verdict(text: &str) -> bool {
-    ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word))
+    ["executed", OUTCOME_UNKNOWN, "been applied"].iter().any(|word| text.contains(word))
 }
 
 #[cfg(test)]

@@ -349,8 +349,8 @@ impl StatefulWorker {
         let permit = lazy_timeout(patience, pin!(self.permits.acquire())).await;
 
         permit.and_then(Result::ok).ok_or_else(|| {
-            let message = format!("not executed: the worker is busy with {} calls; retry later", self.limits.max_calls);
-            ServiceError::new(ErrorCode::Overloaded, message)
+            let message = format!("the worker is busy with {} calls; retry later", self.limits.max_calls);
+            ServiceError::not_executed(ErrorCode::Overloaded, message)
         })
     }
 

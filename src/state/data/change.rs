@@ -126,12 +126,12 @@ impl PlannedChange {
         }
 
         let message = format!(
-            "not executed: partition {id} has no room for more sends, because {} bytes of them are waiting; retry \
+            "partition {id} has no room for more sends, because {} bytes of them are waiting; retry \
              later, or see 'nats-ring alerts' and --state-quota",
             usage.total_bytes()
         );
 
-        Err(ServiceError::new(ErrorCode::Overloaded, message))
+        Err(ServiceError::not_executed(ErrorCode::Overloaded, message))
     }
 
     /// The bytes that the change adds to the partition.
@@ -164,13 +164,13 @@ impl PlannedChange {
 
         let usage = partition.usage();
         let message = format!(
-            "not executed: partition {id} has no room for {} more bytes, because it uses {}; {}",
+            "partition {id} has no room for {} more bytes, because it uses {}; {}",
             self.growth_bytes(),
             usage.describe(quota_bytes),
             usage.remedy()
         );
 
-        Err(ServiceError::new(ErrorCode::Overloaded, message))
+        Err(ServiceError::not_executed(ErrorCode::Overloaded, message))
     }
 }
 

@@ -290,19 +290,17 @@ impl Replies {
         match window.records.get(&call.dedup.id) {
             Some(record) if record.fingerprint == call.fingerprint => Ok(Some(&record.outcome)),
             // A caller that took a new ID could repeat its own call.
-            Some(record) if record.fingerprint ^ call.fingerprint <= HEADER_BITS => Err(ServiceError::new(
+            Some(record) if record.fingerprint ^ call.fingerprint <= HEADER_BITS => Err(ServiceError::not_executed(
                 ErrorCode::RequestIdReused,
-                "not executed: the same call with this request ID but other forwarded headers already has an outcome; \
+                "the same call with this request ID but other forwarded headers already has an outcome; \
                  if that call was yours, repeat it with its headers",
             )),
-            Some(_) => Err(ServiceError::new(
+            Some(_) => Err(ServiceError::not_executed(
                 ErrorCode::RequestIdReused,
-                "not executed: the request ID was already used for a different request; use a unique ID per request",
+                "the request ID was already used for a different request; use a unique ID per request",
             )),
-            None if window.may_have_dropped(call.dedup) => Err(ServiceError::new(
-                ErrorCode::Unknown,
-                "outcome unknown: the request is too old to check whether an earlier attempt was executed; read the \
-                 key before retrying",
+            None if window.may_have_dropped(call.dedup) => Err(ServiceError::outcome_unknown(
+                "the request is too old to check whether an earlier attempt was executed; read the key before retrying",
             )),
             None => Ok(None),
         }

@@ -96,8 +96,8 @@ pub(in crate::state) fn wait(
     }
 
     let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
-        let message = "not executed: this node owns too many watched keys, so some are polled; raise its --memory";
-        return Err(ServiceError::new(ErrorCode::Overloaded, message));
+        let message = "this node owns too many watched keys, so some are polled; raise its --memory";
+        return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
     };
 
     let now = store.clock.now();

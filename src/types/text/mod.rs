@@ -1,17 +1,55 @@
-//! Reads text that users or callers have written, and explains its mistakes.
+//! Reads text that users or callers have written, and explains its mistakes. Also formats sizes for messages.
 
-mod duration;
 mod json_error;
 #[cfg(feature = "http")]
 mod nearest_name;
 mod operation;
-mod size;
 
-pub(crate) use duration::parse_duration;
+use std::time::Duration;
+
+use humantime::DurationError;
+
 pub(crate) use json_error::describe_json_error;
 #[cfg(feature = "http")]
 pub(crate) use nearest_name::nearest_name;
 #[cfg(feature = "cli")]
 pub(crate) use operation::OPERATION_PARAMETER_SEPARATOR;
-pub(crate) use operation::split_operation;
-pub(crate) use size::describe_bytes;
+pub(crate) use operation::{GET_AND_TOUCH, may_write, split_operation};
+
+const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
+
+/// A size with one decimal and a binary unit, such as `1.5 MiB`.
+pub(crate) fn describe_bytes(bytes: u64) -> String {
+    let mut amount = bytes as f64 / 1024.0;
+    let mut unit = 0;
+
+    while amount >= 1024.0 && unit + 1 < UNITS.len() {
+        amount /= 1024.0;
+        unit += 1;
+    }
+
+    format!("{amount:.1} {}", UNITS[unit])
+}
+
+/// Like `humantime::parse_duration`, which panics if the nanoseconds carry over into more than `u64::MAX` seconds.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
+    // Such a sum takes many digits, and either a very large number or hundreds of terms.
+    let lengths = text.split(char::is_alphabetic).map(|number| number.bytes().filter(u8::is_ascii_digit).count());
+    let digits: usize = lengths.clone().sum();
+    let digits_max = if lengths.max() < Some(10) { 200 } else { 18 };
+    if digits > digits_max {
+        return Err(DurationError::NumberOverflow);
+    }
+
+    humantime::parse_duration(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sum_just_beyond_the_longest_duration_is_an_error() {
+        assert_eq!(parse_duration("18446744073709551615s1000ms"), Err(DurationError::NumberOverflow));
+    }
+}

@@ -9,3 +9,13 @@ pub(crate) fn split_operation(operation: &str) -> (&str, Option<&str>) {
         None => (operation, None),
     }
 }
+
+/// The only operation that changes data although it is retried like a read. The released `Resend` cannot express that,
+/// so the name carries it, through any `Caller`.
+pub(crate) const GET_AND_TOUCH: &str = "get-and-touch";
+
+/// Whether a call may change data.
+#[inline]
+pub(crate) fn may_write(is_retried_as_read: bool, operation: &str) -> bool {
+    !is_retried_as_read || operation == GET_AND_TOUCH
+}

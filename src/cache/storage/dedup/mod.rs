@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::rpc::WRITE_TIMEOUT;
-use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
+use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError};
 use crate::types::{DedupInfo, RequestId, Time, Version};
 use queue::DedupQueue;
 use record::PackedRecord;
@@ -110,9 +110,8 @@ impl DedupTable {
                 return Ok(Some((record.version, record.executed.outcome)));
             }
 
-            let message =
-                "not executed: the request ID was already used for a different request; use a unique ID per request";
-            return Err(ServiceError::new(REQUEST_ID_REUSED, message));
+            let message = "the request ID was already used for a different request; use a unique ID per request";
+            return Err(ServiceError::not_executed(REQUEST_ID_REUSED, message));
         }
 
         let unknown_until = self.dropped_until.max(self.unrecorded_until);
@@ -123,9 +122,9 @@ impl DedupTable {
         };
 
         if too_old {
-            let message = "outcome unknown: the request is too old to check whether an earlier attempt was \
+            let message = "the request is too old to check whether an earlier attempt was \
                            executed; read the key before retrying";
-            return Err(ServiceError::new(UNKNOWN, message));
+            return Err(ServiceError::outcome_unknown(message));
         }
 
         Ok(None)

@@ -1,6 +1,30 @@
-//! A stable sort whose code is shared by all element types.
+//! Replacements for generic functions that are expensive to compile.
+//!
+//! The compiler generates a sort for each comparison and element type, and tokio's task machinery for each future type.
+//! Each copy has dozens of functions. The replacements share one copy, at the price of an allocation or an indirect
+//! call, so the paths of requests do not use them.
 
 use std::cmp::Ordering;
+
+use futures::FutureExt;
+use tokio::task::JoinHandle;
+
+/// Like `tokio::spawn`. All futures with the same output share one task type.
+pub(crate) fn spawn_boxed<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(work.boxed())
+}
+
+/// `collect` for `BTreeMap` and `BTreeSet`, whose `FromIterator` generates a sort and a bulk loader for each type.
+pub(crate) trait CollectByInsertion: Iterator + Sized {
+    /// Inserts the items one by one. As with `collect`, the last value of a repeated key remains.
+    fn collect_by_insertion<C: Default + Extend<Self::Item>>(self) -> C {
+        let mut collection = C::default();
+        collection.extend(self);
+        collection
+    }
+}
+
+impl<I: Iterator> CollectByInsertion for I {}
 
 /// `sort_by` and `sort_by_key` for slices, with the same results.
 pub(crate) trait SharedSort<T> {
@@ -44,6 +68,8 @@ fn permute(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 
@@ -62,5 +88,11 @@ mod tests {
 
             assert_eq!(shared, standard);
         }
+    }
+
+    #[test]
+    fn the_last_value_of_a_repeated_key_remains() {
+        let map: BTreeMap<u8, char> = [(2, 'a'), (1, 'b'), (2, 'c')].into_iter().collect_by_insertion();
+        assert_eq!(Vec::from_iter(map), [(1, 'b'), (2, 'c')]);
     }
 }

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use futures::future::join_all;
-use rustix::process::Signal;
+use rustix::process::{Signal, kill_process_group};
 use serde_json::{Value, json};
 
 use super::examples::require_frameworks;
-use super::fixture::{PATIENT, StatefulRing, assert_error, signal_worker};
+use super::fixture::{PATIENT, StatefulRing, assert_error, worker_pid};
 use crate::common::cli::root;
 use crate::common::skip::skip;
 use crate::workers::fixture::{LIMIT, get, shows, until};
@@ -50,7 +50,10 @@ async fn deploy(ring: &StatefulRing, file: &str, exists: bool) {
     let starts = || node.log().matches("Application startup complete").count();
     let starts_before = starts();
 
-    signal_worker(node, Signal::KILL);
+    // The worker may just have crashed by itself.
+    let killed = worker_pid(node).map_or(Ok(()), |pid| kill_process_group(pid, Signal::KILL));
+    assert!(matches!(killed, Ok(()) | Err(rustix::io::Errno::SRCH)), "{killed:?}");
+
     until("the worker has restarted", || starts() > starts_before).await;
 }
 

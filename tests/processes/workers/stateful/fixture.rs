@@ -169,12 +169,12 @@ pub fn assert_error(answer: &Answer, code: &str, cause: &str) {
 
 /// Signals the process group of the node's worker.
 pub fn signal_worker(node: &NodeProcess, signal: Signal) {
-    kill_process_group(worker_pid(node), signal).unwrap();
+    kill_process_group(worker_pid(node).unwrap(), signal).unwrap();
 }
 
 /// Waits until the signal has taken effect, because the worker's other threads run until then.
 pub async fn freeze_worker(node: &NodeProcess) {
-    let pid = worker_pid(node).as_raw_nonzero().to_string();
+    let pid = worker_pid(node).unwrap().as_raw_nonzero().to_string();
     signal_worker(node, Signal::STOP);
 
     eventually(LIMIT, "the worker has stopped", || async {
@@ -187,14 +187,14 @@ pub async fn freeze_worker(node: &NodeProcess) {
 }
 
 /// The worker is the node's only child that is not the reaper.
-fn worker_pid(node: &NodeProcess) -> Pid {
+pub fn worker_pid(node: &NodeProcess) -> Option<Pid> {
     let listed = Command::new("ps").args(["-A", "-o", "ppid=,pid=,args="]).output().unwrap();
     let listed = String::from_utf8(listed.stdout).unwrap();
 
     let parent = node.pid().to_string();
     let mut children = listed.lines().filter(|line| line.split_whitespace().next() == Some(&parent));
-    let worker = children.find(|line| !line.contains("--worker-reaper") && !line.contains("<defunct>")).unwrap();
+    let worker = children.find(|line| !line.contains("--worker-reaper") && !line.contains("<defunct>"))?;
 
     let pid = worker.split_whitespace().nth(1).unwrap().parse().unwrap();
-    Pid::from_raw(pid).unwrap()
+    Pid::from_raw(pid)
 }

@@ -184,8 +184,11 @@ impl Batcher {
             member.outcome.is_closed() || member.item.grant.as_ref().is_some_and(|grant| !grant.is_current())
         };
 
-        let message = "not executed: this node no longer owns the partition; safe to retry";
-        fail_all(members.extract_if(.., is_stale).collect(), &ServiceError::new(ErrorCode::Unavailable, message));
+        let message = "this node no longer owns the partition; safe to retry";
+        fail_all(
+            members.extract_if(.., is_stale).collect(),
+            &ServiceError::not_executed(ErrorCode::Unavailable, message),
+        );
 
         if members.is_empty() {
             return;
@@ -221,9 +224,9 @@ impl Batcher {
 
     async fn acquire_request(&self, patience: Duration) -> Result<SemaphorePermit<'_>, ServiceError> {
         let permit = lazy_timeout(patience, pin!(self.requests.acquire())).await;
-        let message = "not executed: the worker is busy with --concurrency requests; retry later";
+        let message = "the worker is busy with --concurrency requests; retry later";
 
-        permit.and_then(Result::ok).ok_or_else(|| ServiceError::new(ErrorCode::Overloaded, message))
+        permit.and_then(Result::ok).ok_or_else(|| ServiceError::not_executed(ErrorCode::Overloaded, message))
     }
 }
 

@@ -350,6 +350,23 @@ fn modules_depend_only_on_earlier_rows_of_the_table() {
 }
 
 #[test]
+fn only_a_step_changes_the_machine_of_the_ring() {
+    let mut mutating = Vec::new();
+
+    for (_, text) in product_files() {
+        for block in text.split("\nimpl").filter(|block| block.lines().next().unwrap().ends_with(" Machine {")) {
+            let methods = block.split("\n}").next().unwrap().split(" fn ").skip(1);
+            let signatures = methods.map(|method| method.split('{').next().unwrap());
+            let found = signatures.filter(|signature| signature.contains("mut ") || signature.contains("(self"));
+
+            mutating.extend(found.map(|signature| signature.split('(').next().unwrap().to_owned()));
+        }
+    }
+
+    assert_eq!(mutating, ["handle", "step"], "add an input or an action instead");
+}
+
+#[test]
 fn every_file_has_a_module_comment() {
     let mut wrong = Vec::new();
     for file in ["src", "tests", "benches", "examples"].into_iter().flat_map(rust_files) {

@@ -74,6 +74,8 @@ pub struct Vitals {
 pub(crate) struct RingSignals {
     /// Serving members, including draining ones.
     pub(crate) serving: BTreeSet<NodeName>,
+    /// The number of nodes that are waiting to be planned.
+    pub(crate) joining: usize,
     pub(crate) members: MemberNames,
     /// Number of zones with an active member.
     pub(crate) zones: usize,

@@ -1,6 +1,6 @@
 //! The kinds of failure that the state machine tells apart.
 //!
-//! The released `Input` type and the response to an offer carry a failure as a string. The markers below encode the
+//! Inputs and the response to an offer carry a failure as a string. The markers below encode the
 //! kind in that string, so they must not be reworded. The state machine decodes each string once, on arrival.
 
 /// The prefix of a [`FailureKind::Restore`].

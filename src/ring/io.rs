@@ -2,14 +2,15 @@
 //!
 //! The *driver* is the code that runs the machine: `node`, or the simulation in tests. The *gate* is the driver's
 //! check, before each request, that this node may still act on its lease. In names, `Copy` means a replica or a full
-//! sync.
+//! sync. An `epoch` is the owner's, unless its comment says otherwise.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::event::{Event, Origin};
-use crate::coord::{CasError, Key, Record, Revision, Update, WatchScope};
+use crate::coord::{CasError, Key, MemberFacts, Record, Revision, Update, WatchScope};
 use crate::service::Release;
-use crate::types::{Consistency, Epoch, NodeId, PartitionId, Time};
+use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, Time};
 
 /// Correlates an action with the input that reports its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,8 +52,7 @@ pub struct CopySet {
 
 /// An input to the state machine.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
-pub enum Input {
+pub(crate) enum Input {
     /// Time has passed.
     Wake,
     /// The ring's records at the start of the watch or after a relist. Applied atomically.
@@ -63,40 +63,30 @@ pub enum Input {
     LeaseSnapshot {
         /// Whether the scope is every lease.
         all: bool,
-        /// The leases.
         leases: Vec<Update>,
     },
     /// One lease changed.
     LeaseChange(Update),
     /// A compare-and-set completed.
-    Cas {
-        /// The operation.
-        op: OpId,
-        /// Its outcome.
-        result: Result<Revision, CasError>,
-    },
+    Cas { op: OpId, result: Result<Revision, CasError> },
     /// A hook returned.
-    Hook {
-        /// The operation.
-        op: OpId,
-        /// The hook's result.
-        result: Result<(), String>,
-    },
+    Hook { op: OpId, result: Result<(), String> },
     /// The partition's requests are parked, and none is still executing.
     Idle {
-        /// The partition.
         partition: PartitionId,
         /// The epoch at which it was parked.
         epoch: Epoch,
     },
+    /// A handoff is waiting for calls in the service, so its time limit starts again.
+    Busy { partition: PartitionId, epoch: Epoch },
+    /// The service is flushing, so the time limits of the handoffs' `on_release` hooks start again.
+    Flushing,
+    /// An [`Action::Refill`] has ended.
+    Refilled(RefillRequest, RefillOutcome),
     /// The queue of requests parked for a handoff has reached three quarters of its limit.
-    Pressure {
-        /// The partition.
-        partition: PartitionId,
-    },
+    Pressure { partition: PartitionId },
     /// The transfer of a partition's state to a handoff target succeeded or failed.
     Transferred {
-        /// The partition.
         partition: PartitionId,
         /// The epoch of the ownership that is being handed off.
         epoch: Epoch,
@@ -105,7 +95,6 @@ pub enum Input {
     },
     /// Recovery of a partition ended.
     Recovered {
-        /// The partition.
         partition: PartitionId,
         /// The epoch of the recovery.
         epoch: Epoch,
@@ -114,10 +103,7 @@ pub enum Input {
         result: Result<Vec<NodeId>, String>,
     },
     /// This node began to receive a full sync, and so holds a replica that may not be wanted here.
-    CopyBegun {
-        /// The partition.
-        partition: PartitionId,
-    },
+    CopyBegun { partition: PartitionId },
     /// A follower has caught up.
     ///
     /// For a learner, this is reported once, when it has nearly all writes.
@@ -126,9 +112,7 @@ pub enum Input {
     /// each [`Action::Replicate`] that lists it that way, once the node has every write made before that action. It
     /// already has them if every write has waited for it since the first report.
     CaughtUp {
-        /// The partition.
         partition: PartitionId,
-        /// The owner's epoch.
         epoch: Epoch,
         /// The follower.
         node: NodeId,
@@ -138,18 +122,16 @@ pub enum Input {
     },
     /// A member or learner is not acknowledging replication messages.
     Silent {
-        /// The partition.
         partition: PartitionId,
-        /// The owner's epoch.
         epoch: Epoch,
         /// The follower.
         node: NodeId,
+        /// Whether it is a member that cannot catch up from the log.
+        needs_full_sync: bool,
     },
     /// A silent member is acknowledging messages again.
     Heard {
-        /// The partition.
         partition: PartitionId,
-        /// The owner's epoch.
         epoch: Epoch,
         /// The follower.
         node: NodeId,
@@ -158,16 +140,13 @@ pub enum Input {
     Offered {
         /// Identifies the offer in the reply.
         op: OpId,
-        /// The offer.
         offer: Offer,
     },
     /// The target rejected an offer. Acceptance is observed through the target's claim instead.
     OfferRefused {
-        /// The partition.
         partition: PartitionId,
         /// The epoch of the ownership that is being handed off.
         epoch: Epoch,
-        /// Why it was rejected.
         reason: String,
     },
     /// The connection that carries requests and claims went up or down.
@@ -182,16 +161,34 @@ pub enum Input {
     LetGone,
     /// Drain and leave because of an unrecoverable local failure.
     GiveUp(String),
+    /// A drain made progress at this time, from which its timeout counts.
+    DrainProgress(Time),
+    /// The nodes that are running. A drain releases no partition without a successor while one of them may return.
+    Running(BTreeSet<NodeName>),
+    /// Lose all partitions and end the incarnation, for this reason.
+    Withdraw(String),
+    /// The facts to announce in the member record.
+    Facts(MemberFacts),
+    /// The degraded nodes, which get no new assignments.
+    Degraded(BTreeSet<NodeName>),
+    /// The nodes whose service cannot execute requests. They hand off their partitions, but keep their replicas.
+    UnableToServe(BTreeSet<NodeName>),
+    /// The highest revision that the store is known to have reached.
+    StoreRevision(Revision),
+    /// The lease and member records of these nodes are being deleted, which no watch reports. If that fails, the next
+    /// watch delivers them again.
+    RecordsDeleted(Vec<NodeName>),
 }
 
 impl Input {
-    /// Whether the input concerns only partitions and replicas, and not members, leases or plans.
-    pub(crate) fn is_about_partitions(&self) -> bool {
+    /// Whether the input may change what is known of members, leases or plans.
+    pub(crate) fn concerns_membership(&self) -> bool {
         let is_claim = |update: &Update| matches!(update.key, Key::Own(_));
         match self {
-            Self::RingChange(update) => is_claim(update),
-            Self::RingSnapshot(updates) => updates.iter().all(is_claim),
-            Self::CopyBegun { .. } | Self::CaughtUp { .. } | Self::Silent { .. } | Self::Heard { .. } => true,
+            Self::RingChange(update) => !is_claim(update),
+            Self::RingSnapshot(updates) => !updates.iter().all(is_claim),
+            Self::LeaseSnapshot { .. } | Self::LeaseChange(_) | Self::Cas { .. } => true,
+            Self::Connection(_) | Self::RecordsDeleted(_) => true,
             _ => false,
         }
     }
@@ -223,17 +220,13 @@ pub enum IncarnationOutcome {
 
 /// An effect for the driver to perform. The actions of one step are executed in order, and none of them blocks on I/O.
 #[derive(Debug, Clone, PartialEq)]
-#[doc(hidden)]
-pub enum Action {
+pub(crate) enum Action {
     /// Compare-and-set a record.
     Cas {
         /// Identifies the resulting [`Input::Cas`].
         op: OpId,
-        /// The key to write.
         key: Key,
-        /// The expected revision.
         expected: Revision,
-        /// The new record.
         record: Record,
         /// Whether to use the heartbeat connection rather than the data connection.
         heartbeat: bool,
@@ -251,45 +244,24 @@ pub enum Action {
     CloseGate,
     /// Update the routing table with a partition's owner.
     Route {
-        /// The partition.
         partition: PartitionId,
         /// Its owner and epoch; `None` while it has none.
         owner: Option<(NodeId, Epoch)>,
     },
     /// Park the partition's requests. Yields [`Input::Idle`] once none is executing.
-    Park {
-        /// The partition.
-        partition: PartitionId,
-        /// The owner's epoch.
-        epoch: Epoch,
-    },
+    Park { partition: PartitionId, epoch: Epoch },
     /// Execute requests for the partition, under the grant of this epoch.
-    Serve {
-        /// The partition.
-        partition: PartitionId,
-        /// The owner's epoch.
-        epoch: Epoch,
-    },
+    Serve { partition: PartitionId, epoch: Epoch },
     /// Forward the partition's requests to its owner, parked ones first.
-    Forward {
-        /// The partition.
-        partition: PartitionId,
-    },
+    Forward { partition: PartitionId },
     /// Revoke the partition's grant.
-    Revoke {
-        /// The partition.
-        partition: PartitionId,
-    },
+    Revoke { partition: PartitionId },
     /// Unsubscribe from the partition's subject without losing a message.
-    Unsubscribe {
-        /// The partition.
-        partition: PartitionId,
-    },
+    Unsubscribe { partition: PartitionId },
     /// Restore any state received in a handoff, then call `on_own`. Yields [`Input::Hook`].
     OnOwn {
         /// Identifies the resulting [`Input::Hook`].
         op: OpId,
-        /// The partitions and their epochs.
         grants: Vec<(PartitionId, Epoch)>,
         /// How they were acquired.
         origin: Origin,
@@ -298,18 +270,14 @@ pub enum Action {
     OnRelease {
         /// Identifies the resulting [`Input::Hook`].
         op: OpId,
-        /// The partitions and their epochs.
         grants: Vec<(PartitionId, Epoch)>,
-        /// Why they are released.
         why: Release,
     },
     /// Set the replica membership of a partition that this node owns.
     Replicate {
         /// Identifies this action in [`Input::CaughtUp`]. Increases monotonically.
         op: OpId,
-        /// The partition.
         partition: PartitionId,
-        /// The owner's epoch.
         epoch: Epoch,
         /// The new membership.
         copies: CopySet,
@@ -321,7 +289,6 @@ pub enum Action {
     /// that responded. A survivor that would need a full sync is left out rather than cleared, because its replica
     /// still has every committed write.
     Recover {
-        /// The partition.
         partition: PartitionId,
         /// The new epoch.
         epoch: Epoch,
@@ -334,35 +301,31 @@ pub enum Action {
     /// later epoch has. If this epoch's owner has, that owner is asked first, because it may be adding this node to the
     /// in-sync set right now. Its reply counts only if nothing else arrived from it in the meantime.
     Copy {
-        /// The partition.
         partition: PartitionId,
         /// The claim's epoch.
         epoch: Epoch,
         /// Whether this node should hold a replica.
         wanted: bool,
     },
+    /// Send a handoff's target the entries that its replica lacks. Yields [`Input::Refilled`] within a time limit.
+    Refill(RefillRequest),
+    /// Say whether this node may have to take the partition over, so that its replica is not evicted meanwhile.
+    Vacancy { partition: PartitionId, is_vacant: bool },
     /// Stream the partition's state to the target, or wait until the target has it. Yields [`Input::Transferred`].
     ///
     /// The machine sets no deadline for a stream. The driver must fail it once `snapshot` has produced nothing for
     /// `hook_limit`, or a chunk has gone unacknowledged for `move_timeout`.
     Transfer {
-        /// The partition.
         partition: PartitionId,
         /// The epoch of the ownership that is being handed off.
         epoch: Epoch,
-        /// The target node.
         to: NodeId,
         /// Whether the target is in the in-sync set. If so, no state is sent; the owner waits for every member to
         /// acknowledge the tail.
         in_sync: bool,
     },
     /// Tell the target that it may claim; may yield [`Input::OfferRefused`].
-    SendOffer {
-        /// The target node.
-        to: NodeId,
-        /// The offer.
-        offer: Offer,
-    },
+    SendOffer { to: NodeId, offer: Offer },
     /// Reply to a peer's offer.
     AnswerOffer {
         /// The offer's operation ID.
@@ -377,18 +340,14 @@ pub enum Action {
         peers: Vec<NodeId>,
     },
     /// Discard the service's state for the partition.
-    Discard {
-        /// The partition.
-        partition: PartitionId,
-    },
+    Discard { partition: PartitionId },
     /// Publish an event.
     Emit(Event),
     /// End this incarnation.
     Finish(IncarnationOutcome),
 }
 
-/// Asks the driver to send the target of a handoff the entries that its replica lacks.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct RefillRequest {
     pub(crate) op: OpId,
     pub(crate) partition: PartitionId,
@@ -396,6 +355,8 @@ pub(crate) struct RefillRequest {
     pub(crate) to: NodeId,
     /// The target must take the partition even if it has no room.
     pub(crate) is_forced: bool,
+    /// Whether its progress counts as [`Input::DrainProgress`].
+    pub(crate) extends_drain: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -9,12 +9,13 @@ mod compat;
 mod congestion;
 mod event;
 mod failure;
-mod io;
+pub(crate) mod io;
 mod lease;
 mod machine;
 mod metadata_backup;
 #[doc(hidden)]
 pub mod plan;
+mod released;
 mod report;
 mod settings;
 mod view;
@@ -22,11 +23,12 @@ mod view;
 pub(crate) use congestion::CongestionWindow;
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use failure::{FailureKind, RESTORE_FAILED, SNAPSHOT_FAILED, StepFailure};
-pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
+pub use io::{CopySet, IncarnationOutcome, Offer, OpId};
 pub(crate) use io::{RefillOutcome, RefillRequest};
 pub use machine::Machine;
-pub(crate) use machine::{ExpiredFailure, GcRound, StaleRecords};
+pub(crate) use machine::{ExpiredFailure, GcRound, Inheritance, StaleRecords};
 pub(crate) use metadata_backup::MetadataBackup;
+pub use released::{Action, Input};
 pub use report::{
     CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,
 };

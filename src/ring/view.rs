@@ -51,6 +51,10 @@ pub(crate) struct View {
     pub(crate) claims_version: u64,
     /// The incarnations that claims refer to.
     claim_refs: BTreeMap<NodeId, ClaimRefCounts>,
+    /// How many claims have an in-sync set of each size.
+    set_sizes: BTreeMap<usize, usize>,
+    /// Incremented whenever the plan, a member's record or the holder of a lease changes.
+    pub(crate) membership_version: u64,
 }
 
 /// How many claims refer to an incarnation, by role.
@@ -88,6 +92,7 @@ impl View {
                     let earlier = if is_same_generation { self.youngest_planned } else { None };
                     self.youngest_planned = record.members.iter().map(|member| member.since).chain(earlier).max();
                     self.plan = Some(Revisioned { revision, record });
+                    self.membership_version += 1;
                 }
 
                 newer
@@ -107,11 +112,16 @@ impl View {
 
                 if newer {
                     self.facts.insert(node, facts);
+                    self.membership_version += 1;
                 }
 
                 newer
             }
             (Key::Lease(node), Record::Lease(record)) => {
+                if self.lease_duration(&node, record.incarnation).is_none() {
+                    self.membership_version += 1;
+                }
+
                 insert_if_newer(&mut self.leases, node, Revisioned { revision, record })
             }
             (Key::Own(partition), Record::Own(record)) => {
@@ -144,6 +154,9 @@ impl View {
     }
 
     fn update_claim_refs(&mut self, claim: &Claim, change: impl Fn(&mut usize)) {
+        change(self.set_sizes.entry(claim.replicas.len()).or_default());
+        self.set_sizes.retain(|_, count| *count > 0);
+
         let released = claim.holder().is_none();
         for id in &claim.replicas {
             let counts = self.claim_refs.entry(id.clone()).or_default();
@@ -158,6 +171,17 @@ impl View {
     /// The incarnations that any claim names, as owner or in its in-sync set.
     pub(crate) fn named(&self) -> impl Iterator<Item = &NodeId> {
         self.claim_refs.keys()
+    }
+
+    /// How many in-sync sets have at least `wanted` members that are in the plan.
+    pub(crate) fn sets_with_planned_members(&self, wanted: usize) -> usize {
+        let unplanned = Vec::from_iter(self.named().filter(|id| !self.is_planned(id)));
+        if unplanned.is_empty() {
+            return self.set_sizes.range(wanted..).map(|(_, count)| count).sum();
+        }
+
+        let sets = self.claims.values().map(|seen| &seen.record.replicas);
+        sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count()
     }
 
     /// How many held claims name each incarnation as the owner.
@@ -188,6 +212,7 @@ impl View {
             .filter_map(|update| if let Key::Lease(node) = &update.key { Some(node) } else { None })
             .collect();
 
+        self.membership_version += 1;
         self.leases
             .retain(|node, seen| present.contains(node) || !watched(node) || seen.record.state != LeaseState::Live);
     }
@@ -238,6 +263,7 @@ impl View {
     pub(crate) fn remove_member(&mut self, node: &NodeName) {
         self.members.remove(node);
         self.facts.remove(node);
+        self.membership_version += 1;
     }
 
     /// The facts that the node has last announced, in any incarnation.

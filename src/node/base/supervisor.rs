@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::node::events::EventSender;
-use crate::ring::{Event, Input};
+use crate::ring::Event;
+use crate::ring::io::Input;
 use crate::types::{Clock, Process, Time};
 
 /// The node leaves if a task needs more restarts than this within [`RESTART_WINDOW`].

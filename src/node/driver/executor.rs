@@ -21,11 +21,12 @@ use crate::node::handoff::{
     Hooks, PendingOffer, TransferActivity, TransferSummary, TransferredState, seal_verdict, transfer,
 };
 use crate::node::ingress::{Ingress, Subscriptions};
-use crate::node::membership::own_lease;
+use crate::node::membership::{SharedMachine, own_lease};
 use crate::node::replication::{
-    DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager, recover,
+    DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager, recover, run_refill,
 };
-use crate::ring::{Action, Input, Offer, OpId, Origin, SNAPSHOT_FAILED};
+use crate::ring::io::{Action, Input};
+use crate::ring::{Offer, OpId, Origin, RefillOutcome, RefillRequest, SNAPSHOT_FAILED};
 use crate::rpc::envelope::OfferHead;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Message, RouteTable};
@@ -53,6 +54,7 @@ pub(super) struct Executor {
     /// The highest store revision that this incarnation has seen.
     pub(super) position: Position,
     pub(super) me: NodeId,
+    pub(super) machine: SharedMachine,
     pub(super) hooks: Arc<Hooks>,
     pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) ingress: Arc<Ingress>,
@@ -61,6 +63,8 @@ pub(super) struct Executor {
     pub(super) table: RouteTable,
     /// Route changes that have not been published to `table` yet.
     pub(super) pending_routes: Vec<(PartitionId, Option<(NodeId, Epoch)>)>,
+    /// The refills to start at the end of this iteration of the session loop.
+    pub(super) pending_refills: Vec<RefillRequest>,
     /// The grant of each partition that this node holds, and the handle that revokes it.
     pub(super) grants: HashMap<PartitionId, (Grant, Arc<Validity>)>,
     /// State received with an accepted offer, and the epoch at which it will be claimed.
@@ -115,12 +119,13 @@ impl Executor {
             Action::Copy { partition, epoch, wanted: is_assigned } => {
                 self.update_replica(partition, epoch, is_assigned)
             }
+            Action::Refill(request) => self.pending_refills.push(request),
             Action::SendOffer { to, offer } => self.send_offer(&to, offer),
             Action::AnswerOffer { op, result } => self.respond_to_offer(op, result),
             Action::LetGo { peers } => self.disconnect(peers),
             Action::Discard { partition } => self.discard(partition, Epoch::ZERO),
             // The session loop handles these itself.
-            Action::WatchLeases(_) | Action::Emit(_) | Action::Finish(_) => {}
+            Action::WatchLeases(_) | Action::Vacancy { .. } | Action::Emit(_) | Action::Finish(_) => {}
         }
     }
 
@@ -138,6 +143,7 @@ impl Executor {
 
     /// Publishes the changes batched during one iteration of the session loop.
     pub(super) fn end_iteration(&mut self, has_queued_inputs: bool) {
+        std::mem::take(&mut self.pending_refills).into_iter().for_each(|request| self.refill(request));
         self.publish_routes();
 
         // Each update lists all partitions, so publish once at the end of a burst.
@@ -315,6 +321,26 @@ impl Executor {
         self.spawn_input(async move {
             let result = catch_panic(recover(&replicas, &grant, survivors)).await.and_then(|result| result);
             Input::Recovered { partition, epoch, result }
+        });
+    }
+
+    fn refill(&self, request: RefillRequest) {
+        let replicas = Arc::clone(&self.replicas);
+        let clock = Arc::clone(&self.parts.clock);
+        let machine = self.machine.clone();
+
+        self.spawn_input(async move {
+            let may_continue = || {
+                let is_awaited = machine.lock().awaits_refill(&request);
+                if is_awaited && request.extends_drain {
+                    machine.defer(Input::DrainProgress(clock.now()));
+                }
+
+                is_awaited
+            };
+
+            let outcome = catch_panic(run_refill(&replicas, &request, may_continue)).await;
+            Input::Refilled(request, outcome.unwrap_or_else(RefillOutcome::Failed))
         });
     }
 

@@ -1,12 +1,13 @@
-//! Follows whether the service lacks entries, which the member record announces.
+//! Follows whether the service lacks entries, which the member record announces, and tells it which replicas to keep.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::coord::MemberMemory;
 use crate::node::base::catch_panic_sync;
 use crate::node::membership::SharedMachine;
 use crate::service::Service;
-use crate::types::Time;
+use crate::types::{PartitionId, Time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node must have lacked nothing before it says so. Each change is a write to the store.
@@ -18,11 +19,28 @@ pub(super) struct MemoryTracker {
     next_poll_at: Time,
     /// When the announced state was last observed.
     confirmed_at: Time,
+    /// The partitions that this node may have to take over.
+    vacant: BTreeSet<PartitionId>,
+    /// False at first, because the service may have the set of the previous incarnation.
+    is_vacant_published: bool,
 }
 
 impl MemoryTracker {
     pub(super) fn announced(&self) -> MemberMemory {
         self.announced
+    }
+
+    pub(super) fn set_vacancy(&mut self, partition: PartitionId, is_vacant: bool) {
+        let has_changed = if is_vacant { self.vacant.insert(partition) } else { self.vacant.remove(&partition) };
+        self.is_vacant_published &= !has_changed;
+    }
+
+    pub(super) fn publish_vacant(&mut self, service: &dyn Service) {
+        let was_published = std::mem::replace(&mut self.is_vacant_published, true);
+
+        if !was_published && let Some(hooks) = service.builtin_hooks().memory {
+            hooks.set_vacant(&self.vacant);
+        }
     }
 
     /// Returns whether the announcement has changed.

@@ -8,7 +8,6 @@ mod executor;
 mod memory;
 mod node_persistence;
 mod operations;
-mod refills;
 mod runner;
 mod session;
 

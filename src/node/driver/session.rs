@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use super::executor::Executor;
 use super::memory::MemoryTracker;
 use super::operations::OperationsTracker;
-use super::refills;
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::coord::{GenerationStart, MemberFacts, Position, StoreIdentity, WatchScope};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor, Withdrawal, WithdrawalRequest};
@@ -32,7 +31,8 @@ use crate::node::membership::{
 };
 use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, write_checkpoints, write_log};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
-use crate::ring::{Action, Identity, IncarnationOutcome, Input, Machine, MetadataBackup, Timing};
+use crate::ring::io::{Action, Input};
+use crate::ring::{Identity, IncarnationOutcome, Inheritance, Machine, MetadataBackup, StaleRecords, Timing};
 use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts, own_operations};
 use crate::rpc::{NetworkStatus, Router, subject};
@@ -98,13 +98,15 @@ impl Session {
     /// Runs the incarnation to its end.
     pub(super) async fn run(self) -> IncarnationOutcome {
         let now = self.parts.clock.now();
-        let machine = SharedMachine::new(
-            Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.backup.clone()),
-        );
+        let inheritance = Inheritance {
+            generation_start: self.generation_start,
+            backup: self.backup.clone(),
+            missing_replicas: RetainedReplicas::missing_from_files(&self.retained, &self.shape),
+            saved_by: RetainedReplicas::saver(&self.retained),
+        };
 
-        machine.lock().set_missing_replicas(RetainedReplicas::missing_from_files(&self.retained, &self.shape));
-        machine.lock().set_generation_start(self.generation_start);
-        machine.lock().set_saved_by(RetainedReplicas::saver(&self.retained));
+        let machine = Machine::inheriting(self.node_identity.clone(), self.timing.clone(), now, inheritance);
+        let machine = SharedMachine::new(machine);
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
 
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
@@ -265,6 +267,9 @@ impl SessionLoop {
         let mut withdrawal_changed =
             pin!(self.session.withdrawal.after(self.session.withdrawal_in_force.number).fuse());
         let mut batch = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
+        // These join the batch's first step, so that no deadline is judged without them.
+        let mut readings = Vec::new();
+
         loop {
             self.seek_lease_if_allowed();
 
@@ -293,7 +298,7 @@ impl SessionLoop {
                 }
                 () = &mut withdrawal_changed => {
                     let reason = self.session.withdrawal.latest().reason.unwrap_or_default();
-                    self.machine.lock().withdraw(self.session.parts.clock.now(), format!("withdrawn: {reason}"));
+                    batch.push(Input::Withdraw(format!("withdrawn: {reason}")));
                 }
                 notices = self.notices.next() => batch.extend(notices.into_iter().map(notice_to_input)),
                 _ = self.receiver.recv_many(&mut batch, MAX_INPUTS_PER_ITERATION) => {}
@@ -306,7 +311,7 @@ impl SessionLoop {
 
             if self.drain_requested && self.session.parts.service.waits_for_successor() {
                 let running = self.session.router.health().reporting(self.session.parts.clock.now());
-                self.machine.lock().await_successors(running);
+                self.machine.defer(Input::Running(running));
             }
 
             // Every step handles all due timers, so `Wake` is needed only without other input.
@@ -314,14 +319,13 @@ impl SessionLoop {
                 batch.push(Input::Wake);
             }
 
-            self.machine.lock().record_store_revision(self.session.position.get());
-            self.extend_busy_handoffs();
+            readings.push(Input::StoreRevision(self.session.position.get()));
+            self.extend_busy_handoffs(&mut readings);
             self.follow_operations();
             self.follow_memory();
 
             for input in batch.drain(..) {
-                self.explain_silence(&input);
-                let actions = self.machine.lock().step(self.session.parts.clock.now(), input);
+                let actions = self.machine.step(self.session.parts.clock.now(), readings.drain(..).chain([input]));
                 self.update_queue_groups();
 
                 if let Some(outcome) = self.execute(actions) {
@@ -329,8 +333,7 @@ impl SessionLoop {
                 }
             }
 
-            self.publish_vacant();
-            self.start_refills();
+            self.memory.publish_vacant(&*self.session.parts.service);
             let has_queued_inputs = !self.receiver.is_empty();
 
             if let Some(executor) = &mut self.executor {
@@ -370,9 +373,9 @@ impl SessionLoop {
 
     /// Keeps handoffs, and a drain, from timing out while they wait for calls in the service. The server bounds that
     /// wait.
-    fn extend_busy_handoffs(&self) {
+    fn extend_busy_handoffs(&self, readings: &mut Vec<Input>) {
         for (partition, epoch) in self.notices.take_busy() {
-            self.machine.lock().extend_parking(self.session.parts.clock.now(), partition, epoch);
+            readings.push(Input::Busy { partition, epoch });
             self.publisher.transfer_activity().record((partition, epoch));
         }
     }
@@ -392,14 +395,6 @@ impl SessionLoop {
         }
     }
 
-    fn publish_vacant(&self) {
-        let Some(vacant) = self.machine.lock().take_vacant().cloned() else { return };
-
-        if let Some(hooks) = self.session.parts.service.builtin_hooks().memory {
-            hooks.set_vacant(&vacant);
-        }
-    }
-
     /// A node that restarts from its files expects its partitions back. A replica of one that another node has taken
     /// meanwhile must not displace owned entries.
     fn cancel_expectation(&self, action: &Action) {
@@ -411,13 +406,6 @@ impl SessionLoop {
         {
             hooks.cancel_expectation(*partition);
         }
-    }
-
-    fn start_refills(&self) {
-        let Some(executor) = &self.executor else { return };
-        let requests = self.machine.lock().take_refills();
-
-        requests.into_iter().for_each(|request| refills::spawn(executor, &self.machine, request));
     }
 
     fn follow_memory(&mut self) {
@@ -432,17 +420,7 @@ impl SessionLoop {
         let operations = self.operations.operations().iter().map(|operation| (*operation).to_owned()).collect();
         let facts = MemberFacts { operations, memory: self.memory.announced(), ..self.session.facts.clone() };
 
-        self.machine.lock().set_facts(&facts);
-    }
-
-    /// Tells the machine if a silent member needs a full sync. `Input` is a released type, and has no field for that.
-    fn explain_silence(&self, input: &Input) {
-        if let Input::Silent { partition, epoch, node } = input
-            && let Some(executor) = &self.executor
-            && executor.replicas.leader(*partition, *epoch).is_some_and(|leader| leader.member_needs_full_sync(node))
-        {
-            self.machine.lock().mark_needs_full_sync(*partition, *epoch, node);
-        }
+        self.machine.defer(Input::Facts(facts));
     }
 
     /// Periodic maintenance: reports streams that capture the ring's subjects and, on the coordinator, removes the
@@ -453,7 +431,8 @@ impl SessionLoop {
         let operations = parts.service.operations().into_iter().chain(parts.queries.iter().copied()).collect();
         self.supervisor.spawn(stream_check::log_if_present(Arc::clone(&parts.store), parts.ring.clone(), operations));
 
-        let round = self.machine.lock().begin_gc_round(retention);
+        let round = self.machine.lock().next_gc_round(retention);
+        self.machine.defer(StaleRecords::deleted(&round.to_delete));
         self.supervisor.spawn(gc::run_round(Arc::clone(&self.session.parts.store), round));
     }
 
@@ -493,6 +472,7 @@ impl SessionLoop {
                 Action::Finish(outcome) => return Some(outcome),
                 Action::Emit(event) => self.session.events.emit(event),
                 Action::WatchLeases(scope) => self.watch_leases(scope),
+                Action::Vacancy { partition, is_vacant } => self.memory.set_vacancy(partition, is_vacant),
                 action => {
                     if self.executor.is_none() {
                         let me = self.machine.lock().id();
@@ -623,6 +603,7 @@ impl SessionLoop {
             shape: session.shape.clone(),
             position: session.position.clone(),
             me,
+            machine: self.machine.clone(),
             hooks: Arc::clone(&session.hooks),
             subscriptions: Subscriptions::new(Arc::clone(&ingress), parts.process.clone()),
             ingress,
@@ -630,6 +611,7 @@ impl SessionLoop {
             supervisor: self.supervisor.clone(),
             table: session.router.table().clone(),
             pending_routes: Vec::new(),
+            pending_refills: Vec::new(),
             grants: HashMap::new(),
             received_state: HashMap::new(),
             transfers: HashMap::new(),

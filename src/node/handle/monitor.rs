@@ -26,6 +26,7 @@ use crate::health::{
 };
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
+use crate::ring::io::Input;
 use crate::ring::{Event, MachineReport};
 use crate::rpc::{Bus, Message, subject};
 use crate::service::SETTINGS_LABEL;
@@ -37,6 +38,8 @@ const STATS_INTERVAL: Duration = Duration::from_secs(60);
 /// Every report reaches every node, so the interval grows by this much per member. A node then receives about two
 /// reports per second in a ring of any size.
 const REPORT_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
+/// Changes are reported ahead of time, but an overload changes every node of a large ring again and again.
+const REPORTS_PER_INTERVAL_MAX: u32 = 5;
 /// Number of consecutive lost reports that is tolerated.
 const MAX_LOST_REPORTS: u32 = 2;
 const REPORT_SUBSCRIPTION_CAPACITY: usize = 1024;
@@ -72,7 +75,7 @@ impl Ring {
     #[doc(hidden)]
     pub fn treat_as_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
         if let Some(machine) = self.shared_machine() {
-            machine.lock().set_degraded(nodes);
+            machine.defer(Input::Degraded(nodes));
         }
     }
 
@@ -147,6 +150,8 @@ struct Monitor {
     activity: NodeActivity,
     next_reading_at: Time,
     next_report_at: Time,
+    /// When a change may be reported.
+    earliest_report_at: Time,
     next_stats_at: Time,
 }
 
@@ -163,6 +168,7 @@ impl Monitor {
             activity: NodeActivity::default(),
             next_reading_at: Time::ZERO,
             next_report_at: Time::ZERO,
+            earliest_report_at: Time::ZERO,
             next_stats_at: Time::ZERO,
         }
     }
@@ -181,8 +187,11 @@ impl Monitor {
         load.consumer = vitals.consumer.clone().map(ConsumerReport::shortened);
         load.cache = vitals.capacity_bytes.map(|capacity| (vitals.bytes as f64 / capacity.max(1) as f64).min(1.0));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
-            // Tell the other nodes about the change at once.
-            self.next_report_at = now;
+            let (AlertChange::Raised(alert, _) | AlertChange::Resolved(alert, _)) = &change;
+            if !alert.is_about_ring() {
+                self.next_report_at = self.earliest_report_at;
+            }
+
             ring.inner.events.emit(match change {
                 AlertChange::Raised(alert, detail) => Event::AlertRaised { alert, detail },
                 AlertChange::Resolved(alert, after) => Event::AlertResolved { alert, after },
@@ -195,7 +204,7 @@ impl Monitor {
         let was_suspended = self.activity.lease_margin_seconds == Some(0.0);
         if was_suspended != (signals.lease_margin == Some(Duration::ZERO)) {
             self.activity.lease_margin_seconds = signals.lease_margin.map(|margin| margin.as_secs_f64());
-            self.next_report_at = now;
+            self.next_report_at = self.earliest_report_at;
         }
 
         if now >= self.next_stats_at {
@@ -213,7 +222,8 @@ impl Monitor {
             self.activity = reading.since(&self.reading);
             self.reading = reading;
         }
-        let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.serving.len()).unwrap_or(1);
+        let report_interval =
+            REPORT_INTERVAL_PER_NODE * u32::try_from(signals.serving.len() + signals.joining).unwrap_or(1);
         let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())
             .unwrap_or(u32::MAX);
         let mut report = HealthReport {
@@ -231,13 +241,15 @@ impl Monitor {
             health_table.record_history(&signals.serving, now.since(ring.inner.started), now);
         }
         if let Some(machine) = ring.shared_machine() {
-            machine.lock().set_degraded(health_table.degraded(now));
-            machine.lock().set_unable_to_serve(health_table.unable_to_serve(now));
+            machine.defer(Input::Degraded(health_table.degraded(now)));
+            machine.defer(Input::UnableToServe(health_table.unable_to_serve(now)));
         }
         if now < self.next_report_at {
             return None;
         }
         self.next_report_at = now + report_interval;
+        self.earliest_report_at = now + report_interval / REPORTS_PER_INTERVAL_MAX;
+
         // Omit ring-wide alerts, which each node derives itself.
         report.alerts.retain(|alert| alert.node.is_some());
 
@@ -298,6 +310,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
 
     RingSignals {
         serving,
+        joining: report.members.iter().filter(|member| member.state == "joining").count(),
         settings_difference: node_with_other_settings
             .map(|node| format!("{node} has other --pass-status, --pass-headers or --forward-headers")),
         members: member_names(&report, is_own_name_reused),

@@ -490,8 +490,11 @@ impl Ring {
     /// machine's view. The ring's bucket is not changed.
     #[cfg(feature = "testing")]
     pub(crate) fn take_stale(&self, retention: Duration) -> Vec<crate::ring::StaleRecords> {
-        let machine = self.shared_machine();
-        machine.map(|machine| machine.lock().take_stale(retention)).unwrap_or_default()
+        let Some(machine) = self.shared_machine() else { return Vec::new() };
+        let stale = machine.lock().stale_records(retention);
+
+        machine.defer(crate::ring::StaleRecords::deleted(&stale));
+        stale
     }
 
     /// Whether the key's owner announces a [label](crate::Service::labels). `None` if the owner is not known.

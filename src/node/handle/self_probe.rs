@@ -120,17 +120,13 @@ impl SelfProbe {
         let mut connected = self.connections.data().connected();
         loop {
             let machine = view.borrow().machine.clone();
-            let (me, report) = machine.map_or_else(Default::default, |machine| {
-                let machine = machine.lock();
-                (machine.id(), machine.brief_report())
-            });
+            let me = machine.filter(|machine| !machine.lock().is_over()).and_then(|machine| machine.lock().id());
 
-            let me = if report.over { None } else { me };
             if self.results().me != me {
                 *self.results() = ProbeResults { me: me.clone(), ..ProbeResults::default() };
             }
 
-            self.check_denied_publish(&*bus, &report.members).await;
+            self.check_denied_publish(&*bus, &view).await;
 
             if let Some(me) = me {
                 connected.mark_unchanged();
@@ -147,14 +143,15 @@ impl SelfProbe {
     }
 
     /// Records a rejected publish to a member, and repeats it, so that it is reported until the permission returns.
-    async fn check_denied_publish(&self, bus: &dyn Bus, members: &[MemberReport]) {
+    async fn check_denied_publish(&self, bus: &dyn Bus, view: &watch::Receiver<IncarnationView>) {
         let is_subject_of = |denied: &str, member: &MemberReport| {
             let node = subject::node_with_token(&self.ring, &member.node, &member.member.incarnation.token());
             matches!(member.state, "active" | "draining") && PROBED.iter().any(|intent| intent.at(&node) == denied)
         };
 
         let denied = self.connections.data().denied_publish();
-        let denied = denied.filter(|denied| members.iter().any(|member| is_subject_of(denied, member)));
+        let members = || view.borrow().brief_report().members;
+        let denied = denied.filter(|denied| members().iter().any(|member| is_subject_of(denied, member)));
         self.results().denied.clone_from(&denied);
 
         if let Some(subject) = denied {

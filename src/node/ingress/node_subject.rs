@@ -23,7 +23,8 @@ use crate::node::replication::{
     encode_response, handle_refill, is_disk_sync_request, replica_spans,
 };
 use crate::replica::{ReplicationRequest, ReplicationResponse};
-use crate::ring::{Input, Offer, OpId};
+use crate::ring::io::Input;
+use crate::ring::{Offer, OpId};
 use crate::rpc::envelope::{
     BorrowedCallHead, CallHead, CallTiming, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead,
     TimedCallHead, open, seal, upcoming_key,

@@ -13,7 +13,7 @@ use super::read_failover::ReadFailover;
 use crate::node::base::{LaterAnswer, Status, Supervisor};
 use crate::node::handoff::{Offers, Staging};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
-use crate::ring::Input;
+use crate::ring::io::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::micro::MicroService;
 use crate::rpc::server::{LARGE_RESPONSE_BYTES, Refusal, Server, respond_plain};

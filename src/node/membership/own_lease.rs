@@ -17,7 +17,7 @@ use crate::coord::{
     Entry, Key, Lease, LeaseState, Position, Record, Revision, Store, StoreError, Update, WatchItem, WatchScope,
     read_entry,
 };
-use crate::ring::Input;
+use crate::ring::io::Input;
 
 /// Time allowed to distinguish a deleted record from a store that was rolled back or replaced.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);

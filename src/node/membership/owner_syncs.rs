@@ -13,6 +13,7 @@ use futures::StreamExt;
 use super::drain_progress::{DrainProgress, SyncId};
 use super::view::SharedMachine;
 use crate::node::base::NodeParts;
+use crate::ring::io::Input;
 use crate::rpc::status::StatusAnswer;
 use crate::rpc::subject::{self, Intent};
 use crate::types::{NodeId, PartitionCount};
@@ -35,13 +36,12 @@ pub(in crate::node) async fn extend_drain(
         tokio::time::sleep((drain_timeout / POLLS_PER_TIMEOUT).max(MIN_POLL_INTERVAL)).await;
         let requests = followed_owners(&machine, partitions).into_iter().map(|owner| syncs_of(&parts, owner));
         let syncs = futures::stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).concat().await;
-        let mut machine = machine.lock();
         let has_finished = progress.finish_syncs(|(partition, learner)| {
-            machine.in_sync_set(*partition).iter().any(|replica| replica.node == *learner)
+            machine.lock().in_sync_set(*partition).iter().any(|replica| replica.node == *learner)
         });
 
         if progress.advance_syncs(syncs) || has_finished {
-            machine.extend_drain(parts.clock.now());
+            machine.defer(Input::DrainProgress(parts.clock.now()));
         }
     }
 }

@@ -16,6 +16,7 @@ use super::drain_progress::{DrainProgress, SyncId};
 use super::view::SharedMachine;
 use crate::node::handoff::TransferActivity;
 use crate::node::replication::ReplicaManager;
+use crate::ring::io::Input;
 use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::service::Gate;
@@ -28,6 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(in crate::node) struct StatePublisher {
     next_poll_at: Time,
+    membership_version: Option<u64>,
     table_has_losses: bool,
     drain: DrainProgress,
     transfers: TransferActivity,
@@ -39,6 +41,7 @@ impl StatePublisher {
     pub(in crate::node) fn new(now: Time, gates: watch::Receiver<Arc<Gate>>) -> Self {
         Self {
             next_poll_at: now,
+            membership_version: None,
             table_has_losses: true,
             drain: DrainProgress::default(),
             transfers: TransferActivity::default(),
@@ -61,7 +64,7 @@ impl StatePublisher {
         service: &dyn Service,
     ) {
         // The first labels cannot wait for the interval, in which the node may begin to serve.
-        if self.peer_labels.is_none() || now >= self.next_poll_at {
+        if self.peer_labels.is_none() {
             self.publish_labels(machine, service);
         }
 
@@ -69,6 +72,13 @@ impl StatePublisher {
             return;
         }
         self.next_poll_at = now + POLL_INTERVAL;
+
+        let version = machine.lock().membership_version();
+        if self.membership_version.replace(version) != Some(version) {
+            self.publish_labels(machine, service);
+            self.gates.borrow().set_suspension_limit(machine.lock().max_suspension());
+        }
+
         let waiting = {
             let machine = machine.lock();
 
@@ -78,7 +88,6 @@ impl StatePublisher {
                 table.set_inbox_relay(replicas.facts().member_without(Capability::InboxRelay).is_none());
             }
 
-            self.gates.borrow().set_suspension_limit(machine.max_suspension());
             table.set_read_preference(machine.read_from());
             machine.all_waits()
         };
@@ -86,7 +95,8 @@ impl StatePublisher {
             self.extend_drain_on_progress(now, machine, replicas);
         }
         if service.is_flushing() {
-            machine.lock().extend_releases(now);
+            machine.defer(Input::DrainProgress(now));
+            machine.defer(Input::Flushing);
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
@@ -118,7 +128,7 @@ impl StatePublisher {
 
         let has_transferred = self.drain.advance_transfers(transfers);
         if self.drain.advance(claims, learners.into_iter().filter_map(with_bytes)) || has_transferred {
-            machine.lock().extend_drain(now);
+            machine.defer(Input::DrainProgress(now));
         }
     }
 }

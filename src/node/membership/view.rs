@@ -1,27 +1,52 @@
 //! Shares the state machine between the loop that drives it and the node's handle, so that reports are built on demand
 //! rather than on every iteration of that loop.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::mem::discriminant;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use crate::node::replication::ReplicaManager;
+use crate::ring::io::{Action, Input};
 use crate::ring::{Machine, MachineReport};
 use crate::rpc::InSyncLookup;
+use crate::types::Time;
 
 /// The state machine of one incarnation. Clones share it.
 #[derive(Debug, Clone)]
-pub(in crate::node) struct SharedMachine(Arc<Mutex<Machine>>);
+pub(in crate::node) struct SharedMachine {
+    machine: Arc<Mutex<Machine>>,
+    /// At most one input of each kind.
+    deferred: Arc<Mutex<Vec<Input>>>,
+}
 
 impl SharedMachine {
     pub(in crate::node) fn new(machine: Machine) -> Self {
-        Self(Arc::new(Mutex::new(machine)))
+        Self { machine: Arc::new(Mutex::new(machine)), deferred: Arc::default() }
     }
 
-    /// Locks the machine. Hold the lock only for one step or report, and never while waiting.
-    pub(in crate::node) fn lock(&self) -> MutexGuard<'_, Machine> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the machine for reading. Hold the lock only for one report, and never while waiting.
+    pub(in crate::node) fn lock(&self) -> impl Deref<Target = Machine> {
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps an input for the next step, in place of an earlier one of its kind. This suits readings that are repeated
+    /// and not urgent, because it neither waits nor wakes the event loop.
+    pub(in crate::node) fn defer(&self, input: Input) {
+        let mut deferred = self.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+
+        deferred.retain(|earlier| discriminant(earlier) != discriminant(&input));
+        deferred.push(input);
+    }
+
+    /// Runs a step with the deferred inputs, followed by `inputs`. Only the event loop may do this.
+    pub(in crate::node) fn step(&self, now: Time, inputs: impl IntoIterator<Item = Input>) -> Vec<Action> {
+        let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let deferred = std::mem::take(&mut *self.deferred.lock().unwrap_or_else(PoisonError::into_inner));
+
+        machine.handle(now, deferred.into_iter().chain(inputs))
     }
 }
 

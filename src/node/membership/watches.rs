@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::coord::{Position, RecordEvent, RecordWatcher, Store, StoreIdentity, Update, WatchScope};
-use crate::ring::Input;
+use crate::ring::io::Input;
 use crate::types::RandomSource;
 
 /// Maximum number of queued claim changes collected into one batch.

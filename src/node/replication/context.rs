@@ -22,7 +22,7 @@ use super::wire::{
 };
 use crate::node::events::EventSender;
 use crate::replica::{ReplicationFailure, ReplicationRequest, ReplicationResponse};
-use crate::ring::Input;
+use crate::ring::io::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Headers};

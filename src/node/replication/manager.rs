@@ -21,7 +21,8 @@ use crate::node::base::{NodeParts, Supervisor, catch_panic_sync, replica_bounds}
 use crate::node::events::EventSender;
 use crate::node::persistence::{RetainedReplicas, Wal};
 use crate::replica::{Bounds, Follower, Leader, Log};
-use crate::ring::{CopySet, Input, Machine, OpId};
+use crate::ring::io::Input;
+use crate::ring::{CopySet, Machine, OpId};
 use crate::service::{Grant, Service};
 use crate::types::{ChunkWindow, Clock, Epoch, NodeId, NodeName, PartitionCount, PartitionId, Version};
 

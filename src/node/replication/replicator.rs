@@ -21,7 +21,7 @@ use super::ring_facts::RingFacts;
 use super::wire::append_bytes;
 use crate::node::base::{Supervisor, catch_panic};
 use crate::replica::{LeaderReport, ReplicationFailure, ReplicationRequest, ReplicationResponse, SendKind};
-use crate::ring::Input;
+use crate::ring::io::Input;
 use crate::rpc::Headers;
 use crate::types::{DeliveryRate, NodeId, PartitionId, Time};
 
@@ -175,7 +175,10 @@ impl Replicator {
 
         self.inputs.extend(reports.into_iter().filter_map(|report| match report {
             (LeaderReport::CaughtUp(node), Some(op)) => Some(Input::CaughtUp { partition, epoch, node, op }),
-            (LeaderReport::Silent(node), Some(_)) => Some(Input::Silent { partition, epoch, node }),
+            (LeaderReport::Silent(node), Some(_)) => {
+                let needs_full_sync = leader.member_needs_full_sync(&node);
+                Some(Input::Silent { partition, epoch, node, needs_full_sync })
+            }
             (LeaderReport::Heard(node), Some(_)) => Some(Input::Heard { partition, epoch, node }),
             // Without a set ID, a takeover is in progress and handles its own reports. `Stale` means that a newer
             // owner exists, and its claim will reach the state machine without any action here.

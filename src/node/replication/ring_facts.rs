@@ -37,10 +37,11 @@ impl RingFacts {
     pub(in crate::node) fn refresh(&self, machine: &Machine) {
         // Checked here too, so that readiness does not depend on when it is probed.
         self.check_initial_sync(machine);
-        self.refresh_members(machine);
+        self.refresh_majority(machine);
 
         let membership = machine.membership_version();
         if self.membership_version.swap(membership, Ordering::Relaxed) != membership {
+            self.refresh_members(machine);
             self.refresh_capabilities(machine);
         }
 
@@ -66,13 +67,14 @@ impl RingFacts {
 
     /// Refreshes only what a takeover needs.
     pub(in crate::node) fn refresh_members(&self, machine: &Machine) {
+        self.refresh_majority(machine);
+        *self.live_members.lock().unwrap_or_else(PoisonError::into_inner) =
+            machine.planned_members().cloned().collect();
+    }
+
+    fn refresh_majority(&self, machine: &Machine) {
         let majority = Consistency::Quorum.replicas_needed(machine.config().factor().get());
         self.majority.store(majority, Ordering::Relaxed);
-
-        let mut live_members = self.live_members.lock().unwrap_or_else(PoisonError::into_inner);
-        if !live_members.iter().eq(machine.planned_members()) {
-            *live_members = machine.planned_members().cloned().collect();
-        }
     }
 
     pub(super) fn is_live(&self, node: &NodeId) -> bool {

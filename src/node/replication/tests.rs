@@ -29,7 +29,8 @@ use crate::node::persistence::Wal;
 use crate::replica::{
     Follower, LeaderReport, ReplicatedChange, ReplicationRequest, ReplicationResponse, ScheduledSend, SendKind,
 };
-use crate::ring::{CopySet, Input, OpId, Timing};
+use crate::ring::io::Input;
+use crate::ring::{CopySet, OpId, Timing};
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Message, Subscription};

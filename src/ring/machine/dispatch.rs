@@ -1,11 +1,11 @@
 //! One step of the machine: routes the input to its handler, then advances every part in a fixed order. Start at
 //! [`step`].
 
-use super::coordinator::{self, failure_detector};
+use super::coordinator::{self, failure_detector, gc, planning};
 use super::generation::restore;
 use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
-use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
+use super::partition::{self, followers, handoff, hooks, recovery, refill, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
 use crate::coord::{CasError, Key, Record, Revision, Update};
 use crate::ring::event::Event;
@@ -14,17 +14,17 @@ use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
 use crate::types::Time;
 use crate::types::guard::{self, Guard};
 
-/// Applies an input, then reconciles. Returns the actions that both produced.
-pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Action> {
+/// Applies the inputs, then reconciles. Returns the actions that both produced.
+pub(super) fn step(state: &mut MachineState, now: Time, inputs: impl IntoIterator<Item = Input>) -> Vec<Action> {
     state.now = state.now.max(now);
 
-    if state.stage != Stage::Over {
-        if !input.is_about_partitions() {
-            coordinator::mark_membership_dirty(&mut state.coordination);
+    for input in inputs {
+        if state.stage != Stage::Over {
+            handle_input(state, input);
         }
+    }
 
-        handle_input(state, input);
-
+    if state.stage != Stage::Over {
         if restore::has_outlived_files(state) {
             shutdown::restart_without_replicas(state);
         }
@@ -44,6 +44,10 @@ pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Act
 }
 
 fn handle_input(state: &mut MachineState, input: Input) {
+    if input.concerns_membership() {
+        coordinator::mark_membership_dirty(&mut state.coordination);
+    }
+
     match input {
         Input::Wake => {}
         Input::RingSnapshot(updates) => {
@@ -74,13 +78,18 @@ fn handle_input(state: &mut MachineState, input: Input) {
         // This node began to receive a full sync, so it must check again whether that replica is wanted here.
         Input::CopyBegun { partition } => replica_set::full_sync_begun(state, partition),
         Input::CaughtUp { partition, epoch, node, op } => followers::caught_up(state, partition, epoch, &node, op),
-        Input::Silent { partition, epoch, node } => followers::went_silent(state, partition, epoch, &node),
+        Input::Silent { partition, epoch, node, needs_full_sync } => {
+            followers::went_silent(state, partition, epoch, &node, needs_full_sync);
+        }
         Input::Heard { partition, epoch, node } => followers::responded(state, partition, epoch, &node),
         Input::Hook { op, result } => {
             hooks::hook_done(state, op, result.map_err(StepFailure::decode));
             shutdown::finish_if_losses_notified(state);
         }
         Input::Idle { partition, epoch } => handoff::mark_idle(&mut state.slots, partition, epoch),
+        Input::Busy { partition, epoch } => handoff::extend_parking(state, partition, epoch),
+        Input::Flushing => hooks::extend_releases(state),
+        Input::Refilled(request, outcome) => refill::finish(state, &request, outcome),
         Input::Pressure { partition } => handoff::abandon_under_pressure(state, partition),
         Input::Transferred { partition, epoch, result } => {
             handoff::transfer_done(state, partition, epoch, result.map_err(StepFailure::decode));
@@ -96,6 +105,14 @@ fn handle_input(state: &mut MachineState, input: Input) {
         // The result of `Action::LetGo`: this draining node has released all its subscriptions.
         Input::LetGone => shutdown::subscriptions_released(&mut state.stage),
         Input::GiveUp(reason) => shutdown::drain_after_failure(state, reason),
+        Input::DrainProgress(at) => state.drain_progress_at = state.drain_progress_at.max(at),
+        Input::Running(nodes) => shutdown::await_successors(state, nodes),
+        Input::Withdraw(reason) => shutdown::withdraw(state, reason),
+        Input::Facts(facts) => state.identity.version = facts.encode(),
+        Input::Degraded(nodes) => planning::set_degraded(state, nodes),
+        Input::UnableToServe(nodes) => planning::set_unable_to_serve(state, nodes),
+        Input::StoreRevision(revision) => state.store_revision = state.store_revision.max(revision),
+        Input::RecordsDeleted(nodes) => gc::remove_from_view(state, &nodes),
     }
 }
 

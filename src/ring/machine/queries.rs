@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Machine;
-use super::coordinator::{crash_loops, failure_detector, reservations};
+use super::coordinator::{crash_loops, failure_detector, gc, reservations};
 use super::generation::fencing;
 use super::initial_sync;
-use super::partition::{successor, takeover};
+use super::partition::{refill, successor, takeover};
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
 use crate::coord::{ClaimState, LeaseState, Member, MemberState, PlanRecord, Revision, RingConfig, WatchScope};
+use crate::ring::io::RefillRequest;
 use crate::ring::lease::OwnLease;
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
@@ -58,7 +59,7 @@ impl Machine {
             joined: self.state.has_joined(),
             suspended: self.state.lease.is_some() && !self.state.may_act(),
             draining: self.state.is_draining(),
-            over: matches!(self.state.stage, Stage::Over | Stage::Losing { .. } | Stage::GivingUp { .. }),
+            over: self.is_over(),
             lease_margin: lease_margin(&self.state),
             plan_version: self.state.view.plan.as_ref().map_or(0, |plan| plan.record.version),
             members: member_reports(&self.state),
@@ -104,6 +105,36 @@ impl Machine {
         WatchScope::Leases(vec![self.state.identity.node.clone()])
     }
 
+    /// The longest lease among the nodes that may be acting.
+    pub(crate) fn longest_lease(&self) -> Duration {
+        fencing::longest_lease(&self.state)
+    }
+
+    /// How long this node may serve with its followers' confirmation once its gate has closed.
+    pub(crate) fn max_suspension(&self) -> Duration {
+        fencing::max_suspension(&self.state)
+    }
+
+    /// Whether a handoff still waits for this refill.
+    pub(crate) fn awaits_refill(&self, request: &RefillRequest) -> bool {
+        refill::is_running(&self.state, request)
+    }
+
+    pub(crate) fn next_gc_round(&self, retention: Duration) -> gc::GcRound {
+        gc::next_round(&self.state, retention)
+    }
+
+    /// All records that can safely be deleted. The coordinators of releases up to 0.3 delete them in one round.
+    #[cfg(feature = "testing")]
+    pub(crate) fn stale_records(&self, retention: Duration) -> Vec<gc::StaleRecords> {
+        gc::find_stale(&self.state, retention)
+    }
+
+    /// Whether the incarnation has lost its lease or is giving it up.
+    pub(crate) fn is_over(&self) -> bool {
+        matches!(self.state.stage, Stage::Over | Stage::Losing { .. } | Stage::GivingUp { .. })
+    }
+
     /// When this node's lease was last acknowledged, if it had one.
     pub(crate) fn lease_acked_at(&self) -> Option<Time> {
         self.state.lease.as_ref().map(OwnLease::acked_at)
@@ -131,19 +162,14 @@ impl Machine {
 
     /// The number of partitions owned here that the plan assigns to other nodes, unless those have no room for them.
     pub(crate) fn pending_handoffs(&self) -> usize {
-        let owned = self
-            .state
-            .view
-            .claims
-            .iter()
-            .filter(|(_, seen)| seen.record.holder().is_some_and(|id| self.state.is_me(id)));
+        let state = &self.state;
+        let is_owned = |partition: &PartitionId| state.view.holder(*partition).is_some_and(|id| state.is_me(id));
+        let is_planned_elsewhere = |partition: &PartitionId| {
+            state.view.planned_owner(*partition).is_some_and(|node| *node != state.identity.node)
+        };
 
-        owned
-            .filter(|(id, _)| !successor::is_declined(&self.state, **id))
-            .filter(|(id, _)| {
-                self.state.view.planned_owner(**id).is_some_and(|planned| *planned != self.state.identity.node)
-            })
-            .count()
+        let due = state.slots.active().filter(is_planned_elsewhere).filter(is_owned);
+        due.filter(|partition| !successor::is_declined(state, *partition)).count()
     }
 
     /// The node that the plan assigns the partition to.
@@ -156,9 +182,7 @@ impl Machine {
     pub(crate) fn under_replicated(&self) -> usize {
         let wanted = attainable_replicas(&self.state.view);
         let partition_count = usize::from(self.state.identity.partitions.get());
-        let unplanned: Vec<&NodeId> = self.state.view.named().filter(|id| !self.state.view.is_planned(id)).collect();
-        let sets = self.state.view.claims.values().map(|seen| &seen.record.replicas);
-        let complete = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
+        let complete = self.state.view.sets_with_planned_members(wanted);
 
         if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
     }
@@ -234,12 +258,9 @@ impl Machine {
         plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
-    /// Changes whenever the plan or a member's record does.
+    /// Changes whenever the plan, a member's record or the holder of a lease does.
     pub(crate) fn membership_version(&self) -> u64 {
-        let view = &self.state.view;
-        let members = view.members.values().map(|seen| seen.revision.0);
-
-        members.chain(view.plan.as_ref().map(|seen| seen.revision.0)).fold(0, u64::wrapping_add)
+        self.state.view.membership_version
     }
 
     /// The members whose records announce `capability`.

@@ -33,21 +33,15 @@ fn has_expired(history: &CrashHistory, timing: &Timing, now: Time) -> bool {
     now.since(history.announced_at) >= timing.backoff_max.saturating_mul(10)
 }
 
-/// Updates each node's history from its member record and the plan. A node that drains or is forgotten loses its
-/// history.
-pub(super) fn track(state: &mut MachineState) {
-    if state.lease.is_none() {
-        return;
-    }
-
-    if !has_history_of_each_member(state) {
-        record_incarnations(state);
-    }
-
+/// Forgives the failures of the nodes that have been in the plan for long enough.
+pub(super) fn mark_stable(state: &mut MachineState) {
     let MachineState { crash_histories: histories, view, timing, now, .. } = state;
 
     for (node, history) in histories.iter_mut().filter(|(_, history)| !history.is_stable) {
-        if view.plan_member(node).is_some_and(|id| id.incarnation == history.incarnation)
+        let is_too_early = history.planned_at.is_some_and(|at| now.since(at) < stable_after(timing));
+
+        if !is_too_early
+            && view.plan_member(node).is_some_and(|id| id.incarnation == history.incarnation)
             && now.since(*history.planned_at.get_or_insert(*now)) >= stable_after(timing)
         {
             history.is_stable = true;
@@ -56,16 +50,8 @@ pub(super) fn track(state: &mut MachineState) {
     }
 }
 
-/// Runs in most steps. Both maps are ordered by name, so it needs no lookups.
-fn has_history_of_each_member(state: &MachineState) -> bool {
-    let active = state.view.members.iter().filter(|(_, seen)| seen.record.state == MemberState::Active);
-    let announced = active.map(|(node, seen)| (node, seen.record.incarnation));
-    let recorded = state.crash_histories.iter().map(|(node, history)| (node, history.incarnation));
-
-    announced.eq(recorded)
-}
-
-fn record_incarnations(state: &mut MachineState) {
+/// Updates each node's history from its member record. A node that drains or is forgotten loses its history.
+pub(super) fn record_incarnations(state: &mut MachineState) {
     let MachineState { crash_histories: histories, view, timing, lease: Some(lease), now, .. } = state else { return };
 
     let now = *now;

@@ -16,28 +16,20 @@ use crate::ring::io::Action;
 use crate::ring::machine::state::{Coordination, MachineState};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, NodeId, NodeName};
+use crate::types::{NodeId, NodeName};
 
 /// Maximum number of nodes that an alert names for one lease duration.
 const NAMED_NODES_MAX: usize = 3;
 
-/// A member older than this node. Sorts oldest first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct OlderMember<'a> {
-    since: Revision,
-    node: &'a NodeName,
-    incarnation: Incarnation,
-}
-
 /// The coordinator as seen by this node: the oldest member that is not known to be gone.
 pub(crate) fn current_coordinator(state: &MachineState) -> Option<NodeId> {
     let older = older_members(state);
-    let member = older.iter().find(|member| !has_ended(&state.view, member) && !is_missing(state, member));
-    member.map(|member| NodeId { node: member.node.clone(), incarnation: member.incarnation }).or_else(|| state.id())
+    let member = older.iter().find(|member| !state.view.is_gone(member) && !is_missing(state, member));
+    member.cloned().or_else(|| state.id())
 }
 
 /// Members older than this node, oldest first, whether in the plan or only announced.
-fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
+fn older_members(state: &MachineState) -> Vec<NodeId> {
     let Some(own_lease) = &state.lease else { return Vec::new() };
 
     let planned = state.view.plan.iter().flat_map(|plan| &plan.record.members);
@@ -46,19 +38,22 @@ fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
     let announced = announced.map(|(node, seen)| (seen.record.since, node, seen.record.incarnation));
     let older =
         planned.chain(announced).filter(|(since, node, _)| *since < own_lease.since && **node != state.identity.node);
-    let mut sorted = Vec::with_capacity(2 * state.view.members.len());
-
-    sorted.extend(older.map(|(since, node, incarnation)| OlderMember { since, node, incarnation }));
-    sorted.sort_unstable();
 
     // A member that is both planned and announced has the same age in both, so its entries are equal.
+    let mut sorted = Vec::from_iter(older);
+    sorted.sort_unstable();
     sorted.dedup();
-    sorted
+
+    sorted.into_iter().map(|(_, node, incarnation)| NodeId { node: node.clone(), incarnation }).collect()
+}
+
+pub(super) fn list_older_members(state: &mut MachineState) {
+    state.coordination.older_members = older_members(state);
 }
 
 /// Whether no older member seems alive, so that this node should coordinate.
 pub(super) fn is_oldest(state: &MachineState) -> bool {
-    older_members(state).iter().all(|member| has_ended(&state.view, member) || !seems_alive(state, member))
+    state.coordination.older_members.iter().all(|member| state.view.is_gone(member) || !seems_alive(state, member))
 }
 
 /// The older members whose leases to watch, or `None` if this node should watch all leases, as coordinator or standby.
@@ -67,17 +62,10 @@ pub(super) fn is_oldest(state: &MachineState) -> bool {
 /// other one, and as many further members as were passed over. The number watched thus doubles with each round of
 /// failures, so many simultaneous failures are detected within a few leases, rather than one per lease.
 pub(super) fn older_members_to_watch(state: &MachineState) -> Option<Vec<NodeName>> {
-    let mut remaining = older_members(state);
-    remaining.retain(|member| !has_ended(&state.view, member));
+    let remaining = || state.coordination.older_members.iter().filter(|member| !state.view.is_gone(member));
+    let passed_over = remaining().position(|member| seems_alive(state, member) && !has_longer_lease(state, member))?;
 
-    let is_passed_over = |member: &&OlderMember<'_>| !seems_alive(state, member) || has_longer_lease(state, member);
-    let passed_over = remaining.iter().take_while(is_passed_over).count();
-    (passed_over < remaining.len()).then(|| {
-        // Leave room for this node's own name.
-        let mut names = Vec::with_capacity(2 * passed_over + 2);
-        names.extend(remaining.iter().take(2 * passed_over + 1).map(|member| member.node.clone()));
-        names
-    })
+    Some(remaining().take(2 * passed_over + 1).map(|member| member.node.clone()).collect())
 }
 
 /// A watch scope covering the leases of `names` and of this node.
@@ -113,17 +101,13 @@ pub(crate) fn forget_removed_leases(state: &mut MachineState, covers_all_leases:
     state.observer.mark_missing_except(&state.view.leases);
 }
 
-fn has_ended(view: &View, member: &OlderMember<'_>) -> bool {
-    view.has_ended(member.node, member.incarnation)
-}
-
 /// Whether this older member, which has not ended, still seems alive, so that this node leaves coordination to it.
-fn seems_alive(state: &MachineState, member: &OlderMember<'_>) -> bool {
-    !state.is_silent(member.node, member.incarnation) && !is_missing(state, member)
+fn seems_alive(state: &MachineState, member: &NodeId) -> bool {
+    !state.is_silent(&member.node, member.incarnation) && !is_missing(state, member)
 }
 
-fn has_longer_lease(state: &MachineState, member: &OlderMember<'_>) -> bool {
-    state.view.lease_duration(member.node, member.incarnation).is_some_and(|lease| lease > state.timing.lease)
+fn has_longer_lease(state: &MachineState, member: &NodeId) -> bool {
+    state.view.lease_duration(&member.node, member.incarnation).is_some_and(|lease| lease > state.timing.lease)
 }
 
 /// Whether the plan still has a member that will never act again.
@@ -160,12 +144,12 @@ pub(crate) fn describe_lease_difference(view: &View) -> Option<String> {
 ///
 /// The lease also counts as missing if another incarnation's lease is stored instead and has expired. That happens when
 /// a store rollback brings back an earlier lease, and the member's announcement is applied after the rollback.
-fn is_missing(state: &MachineState, member: &OlderMember<'_>) -> bool {
-    match state.view.leases.get(member.node) {
+fn is_missing(state: &MachineState, member: &NodeId) -> bool {
+    match state.view.leases.get(&member.node) {
         Some(seen) if seen.record.incarnation != member.incarnation => {
-            state.now >= state.observer.expires_at(member.node, seen)
+            state.now >= state.observer.expires_at(&member.node, seen)
         }
-        _ => state.observer.missing_since(member.node).is_some_and(|since| state.now >= since + state.timing.lease),
+        _ => state.observer.missing_since(&member.node).is_some_and(|since| state.now >= since + state.timing.lease),
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::failure_detector;
 use crate::coord::{LeaseState, Member, MemberState, PlanRecord, Revision};
+use crate::ring::io::Input;
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
@@ -25,6 +26,13 @@ pub(crate) struct StaleRecords {
     pub(crate) lease: Revision,
     /// The revision of its member record, if any.
     pub(crate) member: Option<Revision>,
+}
+
+impl StaleRecords {
+    /// The input that reports the deletion of `records`.
+    pub(crate) fn deleted(records: &[Self]) -> Input {
+        Input::RecordsDeleted(records.iter().map(|stale| stale.node.clone()).collect())
+    }
 }
 
 /// A node that failed long ago, and the member record that marks it as left.
@@ -41,9 +49,8 @@ pub(crate) struct GcRound {
     pub(crate) to_delete: Vec<StaleRecords>,
 }
 
-/// Selects among the ended leases that have not been written for `retention`, and removes the records to delete from
-/// the view. If a deletion fails, the next watch delivers the record again and its timer restarts.
-pub(crate) fn begin_round(state: &mut MachineState, retention: Duration) -> GcRound {
+/// Selects among the ended leases that have not been written for `retention`.
+pub(crate) fn next_round(state: &MachineState, retention: Duration) -> GcRound {
     let missed = missed_nodes(&state.view);
     let mut round = GcRound { to_mark: Vec::new(), to_delete: Vec::new() };
 
@@ -57,21 +64,11 @@ pub(crate) fn begin_round(state: &mut MachineState, retention: Duration) -> GcRo
         }
     }
 
-    remove_from_view(state, &round.to_delete);
     round
 }
 
-/// Takes all records that can safely be deleted, in one step, as the coordinators of releases up to 0.3 do.
-#[cfg(feature = "testing")]
-pub(crate) fn take_stale(state: &mut MachineState, retention: Duration) -> Vec<StaleRecords> {
-    let stale = find_stale(state, retention);
-
-    remove_from_view(state, &stale);
-    stale
-}
-
-fn remove_from_view(state: &mut MachineState, stale: &[StaleRecords]) {
-    for StaleRecords { node, .. } in stale {
+pub(crate) fn remove_from_view(state: &mut MachineState, nodes: &[NodeName]) {
+    for node in nodes {
         state.view.leases.remove(node);
         state.view.remove_member(node);
         state.observer.forget(node);
@@ -92,7 +89,7 @@ fn missed_nodes(view: &View) -> Vec<NodeName> {
     failed.into_iter().take(lacking).map(|(node, _)| node.clone()).collect()
 }
 
-fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
+pub(crate) fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
     if !failure_detector::monitors_all_leases(state) || !state.plan_is_current() {
         return Vec::new();
     }

@@ -26,7 +26,7 @@ use crate::ring::io::OpId;
 use crate::types::guard::{self, Guard};
 use crate::types::{CollectByInsertion, NodeName, Time};
 
-/// Forces a membership check, after an input that concerns more than partitions.
+/// Forces a membership check, after an input that concerns it.
 pub(super) fn mark_membership_dirty(coordination: &mut Coordination) {
     coordination.next_check_at = Time::ZERO;
 }
@@ -47,9 +47,15 @@ pub(super) fn advance(state: &mut MachineState) {
 }
 
 fn check_membership(state: &mut MachineState) {
-    emit_member_changes(state);
+    let version = state.view.membership_version;
+    if state.tracked_membership.replace(version) != Some(version) {
+        emit_member_changes(state);
+        crash_loops::record_incarnations(state);
+        failure_detector::list_older_members(state);
+    }
+
     reservations::track_absences(state);
-    crash_loops::track(state);
+    crash_loops::mark_stable(state);
 
     // In an outage of the store every member seems silent. If each node then opened a watch on all leases, their load
     // would prolong the outage.
@@ -84,13 +90,6 @@ fn check_membership(state: &mut MachineState) {
 /// Emits events for members that joined, began to drain or left, according to the plan.
 fn emit_member_changes(state: &mut MachineState) {
     let Some(plan) = &state.view.plan else { return };
-
-    let members = &plan.record.members;
-    let known = &state.coordination.known_members;
-    if members.len() == known.len() && members.iter().all(|member| known.get(&member.id.node) == Some(&member.draining))
-    {
-        return;
-    }
 
     let current: BTreeMap<NodeName, bool> =
         plan.record.members.iter().map(|member| (member.id.node.clone(), member.draining)).collect_by_insertion();

@@ -196,8 +196,7 @@ fn is_frozen(state: &MachineState, member: &PlanMember) -> bool {
     member.id.node != state.identity.node && state.observer.silent_for(&member.id.node, state.now) > lease / 2
 }
 
-/// Sets the degraded nodes, which get no new assignments from the next step on. Ignored if they are more than half
-/// of the members, because the rest would be overloaded in turn.
+/// Ignores the nodes if they are more than half of the members, because the rest would be overloaded in turn.
 pub(crate) fn set_degraded(state: &mut MachineState, mut degraded: BTreeSet<NodeName>) {
     degraded.retain(|node| state.view.plan_member(node).is_some());
 

@@ -81,7 +81,7 @@ pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Ve
 
     for member in &plan.members {
         let name = &member.id.node;
-        let record = live.iter().find(|live| live.node == name && live.member.incarnation == member.id.incarnation);
+        let record = live.iter().find(|live| live.member.incarnation == member.id.incarnation && live.node == name);
         let return_ms = match record.map(|live| live.member) {
             None => member.return_ms,
             Some(record) if record.state == MemberState::Draining => record.return_ms,

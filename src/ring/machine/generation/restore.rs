@@ -10,14 +10,14 @@
 use std::collections::BTreeSet;
 
 use super::fencing;
-use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
+use crate::coord::{CasError, Claim, ClaimState, GenerationStart, Key, Record, Revision};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{MachineState, RestoreState, Wakes};
 use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, Time};
+use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -29,12 +29,27 @@ const OWNER_GRACE_LEASES: u32 = 3;
 /// another reason.
 const MAX_DELAY_LEASES: u32 = 3;
 
-/// Seeds the machine with the records that the previous incarnation remembered.
-pub(crate) fn seed(state: &mut MachineState, remembered: MetadataBackup) {
+/// What an incarnation knows at its start, from `meta`, its predecessors and its files.
+#[derive(Default)]
+pub(crate) struct Inheritance {
+    pub(crate) generation_start: GenerationStart,
+    /// The records that the previous incarnation remembered.
+    pub(crate) backup: MetadataBackup,
+    /// The partitions of which the node's files had no replica.
+    pub(crate) missing_replicas: BTreeSet<PartitionId>,
+    /// The ID of the incarnation whose files this one resumes from, if it does.
+    pub(crate) saved_by: Option<uuid::Uuid>,
+}
+
+pub(crate) fn seed(state: &mut MachineState, inheritance: Inheritance) {
+    let Inheritance { generation_start, backup, missing_replicas, saved_by } = inheritance;
+    let previous = state.identity.former.as_ref().map(|membership| membership.was);
+    let saved_by = previous.filter(|previous| Some(previous.id) == saved_by);
+
     let next_incarnation = Incarnation { start: 0, id: state.identity.incarnation_id };
     let generation = state.identity.generation;
     let partitions = state.identity.partitions;
-    let backup = remembered.for_next_incarnation(&state.identity.node, &next_incarnation);
+    let mut backup = backup.for_next_incarnation(&state.identity.node, &next_incarnation);
     let claims = backup.claims.iter().filter(|(_, known)| known.claim.generation < generation);
     let claims = claims.map(|(partition, _)| *partition).filter(|partition| partitions.contains(*partition));
     let plan = backup.plan.iter().filter(|plan| plan.generation < generation);
@@ -45,13 +60,15 @@ pub(crate) fn seed(state: &mut MachineState, remembered: MetadataBackup) {
         BTreeSet::new()
     };
 
-    state.restoring = RestoreState { backup, remaining, ..RestoreState::default() };
+    backup.set_saved_by(saved_by);
+    state.generation_start = generation_start;
+    state.restoring = RestoreState { backup, remaining, missing_replicas, saved_by, ..RestoreState::default() };
 }
 
 /// Writes the records that are due and are missing or older in the store.
 pub(crate) fn advance(state: &mut MachineState) {
-    let start_at = restore_start_time(state).max(state.restoring.retry_at);
-    if !state.ring_seen || state.restoring.remaining.is_empty() || state.now < start_at {
+    let start_at = || restore_start_time(state).max(state.restoring.retry_at);
+    if !state.ring_seen || state.restoring.remaining.is_empty() || state.now < start_at() {
         return;
     }
 

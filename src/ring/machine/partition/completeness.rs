@@ -3,6 +3,7 @@
 //! A member announces only whether any of its replicas, and any of its own partitions, lack entries.
 
 use crate::coord::Claim;
+use crate::ring::io::Action;
 use crate::ring::machine::state::{MachineState, PartitionPhase};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
@@ -37,7 +38,10 @@ pub(super) fn track_vacancy(state: &mut MachineState, partition: PartitionId) {
 
     let vacant = &mut state.refills.vacant;
     let has_changed = if is_vacant { vacant.insert(partition) } else { vacant.remove(&partition) };
-    state.refills.is_vacant_published &= !has_changed;
+
+    if has_changed {
+        state.actions.push(Action::Vacancy { partition, is_vacant });
+    }
 }
 
 fn is_vacant(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {

@@ -36,7 +36,13 @@ pub(crate) fn caught_up(state: &mut MachineState, partition: PartitionId, epoch:
 
 /// Marks a follower as silent. Unless `removal` retains it, it is removed from the set or the learners, and becomes a
 /// learner again after a backoff.
-pub(crate) fn went_silent(state: &mut MachineState, partition: PartitionId, epoch: Epoch, node: &NodeId) {
+pub(crate) fn went_silent(
+    state: &mut MachineState,
+    partition: PartitionId,
+    epoch: Epoch,
+    node: &NodeId,
+    needs_full_sync: bool,
+) {
     if !state.identity.partitions.contains(partition) || replica_set::owned_epoch(state, partition) != Some(epoch) {
         return;
     }
@@ -54,7 +60,8 @@ pub(crate) fn went_silent(state: &mut MachineState, partition: PartitionId, epoc
 
     // A member's silence is reported again for as long as it lasts.
     let is_repeated = is_member && recent_silence.is_some_and(|silence| silence.ongoing);
-    let needs_full_sync = is_repeated && recent_silence.is_some_and(|silence| silence.needs_full_sync);
+    let needed_full_sync = is_repeated && recent_silence.is_some_and(|silence| silence.needs_full_sync);
+    let needs_full_sync = needed_full_sync || (is_member && needs_full_sync);
     let failures = recent_silence.map_or(0, |silence| silence.failures) + u32::from(!is_repeated);
     let until = now + state.timing.backoff_after(failures);
 
@@ -62,19 +69,6 @@ pub(crate) fn went_silent(state: &mut MachineState, partition: PartitionId, epoc
 
     if is_member {
         handoff::abandon_if_stalled(state, partition, node);
-    }
-}
-
-/// Like [`went_silent`], for a member that cannot catch up from the log.
-pub(crate) fn needs_full_sync(state: &mut MachineState, partition: PartitionId, epoch: Epoch, node: &NodeId) {
-    if replica_set::owned_epoch(state, partition) != Some(epoch) {
-        return;
-    }
-
-    went_silent(state, partition, epoch, node);
-
-    if let Some(silence) = state.slots[partition.index()].replication.silent.get_mut(node) {
-        silence.needs_full_sync = true;
     }
 }
 

@@ -177,13 +177,13 @@ pub(crate) fn mark_idle(slots: &mut Slots, partition: PartitionId, parked_epoch:
     }
 }
 
-/// Lets a handoff wait for the running requests until `deadline`.
-pub(crate) fn extend_parking(slots: &mut Slots, partition: PartitionId, parked_epoch: Epoch, deadline: Time) {
-    if let Some(handoff) = handoff_mut(slots, partition)
+/// Lets a handoff wait for the running requests for another `move_timeout`.
+pub(crate) fn extend_parking(state: &mut MachineState, partition: PartitionId, parked_epoch: Epoch) {
+    if let Some(handoff) = handoff_mut(&mut state.slots, partition)
         && handoff.epoch == parked_epoch
         && matches!(handoff.step, HandoffStep::Parking { .. })
     {
-        handoff.deadline = deadline;
+        handoff.deadline = state.now + state.timing.move_timeout;
     }
 }
 

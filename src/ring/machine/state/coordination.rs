@@ -17,6 +17,8 @@ pub(crate) struct Coordination {
     /// The watch on all leases has delivered its snapshot.
     pub(crate) all_leases_seen: bool,
     pub(crate) coordinating: bool,
+    /// The members that are older than this node, oldest first.
+    pub(crate) older_members: Vec<NodeId>,
     /// A non-coordinator skips the membership check until this time, unless an input may affect membership.
     pub(crate) next_check_at: Time,
     /// Evictions in flight: the target, and how long it had been silent.

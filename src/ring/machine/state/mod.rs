@@ -70,6 +70,8 @@ pub(super) struct MachineState {
     pub(super) coordination: Coordination,
     /// The recent failures of each node whose member record is active.
     pub(super) crash_histories: BTreeMap<NodeName, CrashHistory>,
+    /// The view's `membership_version` as of which `crash_histories` and the members in `coordination` are current.
+    pub(super) tracked_membership: Option<u64>,
     pub(super) slots: Slots,
     pub(super) pacing: Pacing,
     pub(super) refills: Refills,
@@ -117,9 +119,10 @@ impl MachineState {
             observer: LeaseObserver::default(),
             coordination: Coordination::default(),
             crash_histories: BTreeMap::new(),
+            tracked_membership: None,
             slots,
             pacing: Pacing::default(),
-            refills: Refills::default(),
+            refills: Refills::new(),
             last_reconcile_context: None,
             started_at: now,
             restoring: RestoreState::default(),

@@ -199,6 +199,11 @@ impl Slots {
         })
     }
 
+    /// The partitions in any phase but `NotOwned`.
+    pub(crate) fn active(&self) -> impl Iterator<Item = PartitionId> {
+        self.index.active.iter().copied()
+    }
+
     pub(crate) fn all_not_owned(&self) -> bool {
         self.index.active.is_empty()
     }

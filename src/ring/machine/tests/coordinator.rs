@@ -478,22 +478,24 @@ fn with_dead_owner() -> Harness {
 #[test]
 fn the_records_of_a_dead_owner_stay_for_as_long_as_a_claim_names_it() {
     let mut harness = with_dead_owner();
-    assert_eq!(harness.machine.take_stale(Duration::ZERO), []);
+    assert_eq!(harness.machine.stale_records(Duration::ZERO), []);
 
     let without = || {
         let _off = without(&[Guard::KeepWhileNamed]);
-        with_dead_owner().machine.take_stale(Duration::ZERO)
+        with_dead_owner().machine.stale_records(Duration::ZERO)
     };
 
     assert!(matches!(&without()[..], [stale] if stale.node.as_str() == "n2"));
     harness.ack("own.0");
     harness.heartbeat_until(harness.now_ms + HEARTBEAT_MS);
     harness.ack("plan");
-    assert_eq!(harness.machine.take_stale(Duration::from_secs(60)), [], "it has only just ended");
+    assert_eq!(harness.machine.stale_records(Duration::from_secs(60)), [], "it has only just ended");
 
-    let stale = harness.machine.take_stale(Duration::ZERO);
+    let stale = harness.machine.stale_records(Duration::ZERO);
     assert!(matches!(&stale[..], [stale] if stale.node.as_str() == "n2" && stale.member.is_some()), "{stale:?}");
-    assert_eq!(harness.machine.take_stale(Duration::ZERO), [], "it is returned once");
+
+    harness.feed(crate::ring::StaleRecords::deleted(&stale));
+    assert_eq!(harness.machine.stale_records(Duration::ZERO), [], "it is returned once");
 }
 
 /// A live lease of `node` that lasts twenty times as long as that of `n1`.

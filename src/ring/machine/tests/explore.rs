@@ -29,20 +29,37 @@ use state::{Budget, Scenario, State};
 
 use crate::types::guard::Guard;
 
-const NO_FAULTS: Budget = Budget { joins: 0, crashes: 0, pauses: 0, timeouts: 0 };
+const NO_FAULTS: Budget =
+    Budget { joins: 0, crashes: 0, pauses: 0, timeouts: 0, drains: 0, declines: 0, withdrawals: 0 };
 const JOIN: Budget = Budget { joins: 1, ..NO_FAULTS };
 const CRASH: Budget = Budget { crashes: 1, ..NO_FAULTS };
 const PAUSE: Budget = Budget { pauses: 1, ..NO_FAULTS };
 const TIMEOUT: Budget = Budget { timeouts: 1, ..NO_FAULTS };
 const ALL: Budget = Budget { crashes: 1, pauses: 1, timeouts: 1, ..JOIN };
+const DECLINED_JOIN: Budget = Budget { declines: 1, ..JOIN };
+const DECLINED_DRAIN: Budget = Budget { drains: 1, declines: 1, ..NO_FAULTS };
+const WITHDRAWAL: Budget = Budget { withdrawals: 1, ..NO_FAULTS };
+
+const CURRENT: &str = "0.5.0+refills.complete-first";
+/// Three releases or states: one lacks entries, and one knows no refills.
+const MIXED: [&str; 3] = [CURRENT, "0.5.0+refills.complete-first.evicted", "0.4.0+tags"];
 
 const fn scenario(name: &'static str, budget: Budget) -> Scenario {
-    Scenario { name, budget, owners: 2, weight: 2, lag_ms: 0, returns: true, fixed_order: false }
+    Scenario { name, budget, owners: 2, weight: 2, lag_ms: 0, returns: true, fixed_order: false, versions: None }
 }
 
 /// A scenario in which a second node joins one that owns every partition.
 const fn second(name: &'static str, budget: Budget) -> Scenario {
     Scenario { owners: 1, weight: 1, ..scenario(name, budget) }
+}
+
+const fn replicated(base: Scenario) -> Scenario {
+    Scenario { versions: Some([CURRENT; 3]), ..base }
+}
+
+/// A scenario with three different nodes that replicate.
+const fn mixed(name: &'static str, budget: Budget) -> Scenario {
+    Scenario { owners: 3, weight: 1, fixed_order: true, versions: Some(MIXED), ..scenario(name, budget) }
 }
 
 static SCENARIOS: &[Scenario] = &[
@@ -61,6 +78,16 @@ static SCENARIOS: &[Scenario] = &[
     second("second-all", ALL),
     scenario("all", ALL),
     Scenario { fixed_order: true, ..scenario("all-in-turn", ALL) },
+    scenario("pair-withdraw", WITHDRAWAL),
+    replicated(second("refill-join", DECLINED_JOIN)),
+    replicated(second("refill-join-withdraw", Budget { withdrawals: 1, ..DECLINED_JOIN })),
+    replicated(scenario("refill-drain", DECLINED_DRAIN)),
+    replicated(scenario("refill-drain-withdraw", Budget { withdrawals: 1, ..DECLINED_DRAIN })),
+    replicated(scenario("refill-drain-crash", Budget { crashes: 1, ..DECLINED_DRAIN })),
+    replicated(scenario("refill-drain-timeout", Budget { timeouts: 1, ..DECLINED_DRAIN })),
+    Scenario { versions: Some(MIXED), ..second("mixed-join", JOIN) },
+    mixed("mixed-withdraw", Budget { declines: 1, ..WITHDRAWAL }),
+    mixed("mixed-drain-withdraw", Budget { withdrawals: 1, ..DECLINED_DRAIN }),
 ];
 
 fn named(name: &str) -> &'static Scenario {
@@ -121,6 +148,16 @@ fn one_of_two_crashes_at_any_moment_and_the_other_takes_over() {
 #[test]
 fn a_heartbeat_of_two_is_lost_or_late_at_any_moment() {
     assert_exhausted("pair-timeout", &[CoverageEvent::TimedOut, CoverageEvent::StrayLanded]);
+}
+
+#[test]
+fn a_draining_node_forces_a_partition_on_a_successor_that_has_declined() {
+    assert_exhausted("refill-drain", &[CoverageEvent::Declined, CoverageEvent::Forced, CoverageEvent::Left]);
+}
+
+#[test]
+fn a_node_of_any_release_withdraws_and_gets_its_share_back() {
+    assert_exhausted("mixed-withdraw", &[CoverageEvent::LeaseLost, CoverageEvent::TakenOver, CoverageEvent::HandedOff]);
 }
 
 /// Scenarios too large to exhaust in a normal test run, and their state limit.

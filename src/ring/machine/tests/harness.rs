@@ -14,8 +14,9 @@ use crate::coord::{
     RingConfig, WatchScope,
 };
 use crate::ring::event::Event;
-use crate::ring::io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
+use crate::ring::io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId, RefillRequest};
 use crate::ring::machine::Machine;
+use crate::ring::machine::generation::restore::{self, Inheritance};
 use crate::ring::machine::lifecycle::shutdown;
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, PreviousMembership, Timing};
@@ -42,6 +43,7 @@ pub(super) struct Harness {
     pub(super) pending: Vec<PendingWrite>,
     pub(super) hooks: Vec<OpId>,
     pub(super) events: Vec<Event>,
+    pub(super) refills: Vec<RefillRequest>,
     pub(super) unsubscribe_requested: bool,
     /// The operation ID of the last `Replicate` action.
     pub(super) replicated: OpId,
@@ -155,7 +157,7 @@ impl Harness {
 
     /// Gives the machine the records remembered by its previous incarnation.
     pub(super) fn remember(&mut self, remembered: MetadataBackup) {
-        self.machine = self.machine.clone().with_backup(remembered);
+        restore::seed(&mut self.machine.state, Inheritance { backup: remembered, ..Inheritance::default() });
     }
 
     /// The node's own lease, as last acknowledged.
@@ -186,6 +188,7 @@ impl Harness {
             pending: Vec::new(),
             hooks: Vec::new(),
             events: Vec::new(),
+            refills: Vec::new(),
             unsubscribe_requested: false,
             replicated: OpId(0),
         }
@@ -218,7 +221,7 @@ impl Harness {
     }
 
     pub(super) fn feed(&mut self, input: Input) -> Vec<String> {
-        let actions = self.machine.step(Time::from_nanos(self.now_ms * 1_000_000), input);
+        let actions = self.machine.handle(Time::from_nanos(self.now_ms * 1_000_000), [input]);
         actions.into_iter().filter_map(|action| self.record_action(action)).collect()
     }
 
@@ -334,7 +337,11 @@ impl Harness {
                 self.events.push(event);
                 return None;
             }
-            Action::Route { .. } => return None,
+            Action::Refill(request) => {
+                self.refills.push(request);
+                return None;
+            }
+            Action::Route { .. } | Action::Vacancy { .. } => return None,
             Action::WatchLeases(WatchScope::AllLeases) => "watch all leases".to_owned(),
             Action::WatchLeases(WatchScope::Leases(names)) => format!("watch leases {names:?}"),
             Action::WatchLeases(WatchScope::Ring | WatchScope::Routes) => "watch ring".to_owned(),

@@ -5,9 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::coord::{Claim, ClaimState, Lease, LeaseState};
-use crate::ring::io::OpId;
-use crate::types::{Epoch, Incarnation, NodeId, NodeName, PartitionId};
+use crate::coord::{Claim, ClaimState, Lease, LeaseState, MemberFacts};
+use crate::ring::io::{Offer, OpId, RefillRequest};
+use crate::ring::machine::Machine;
+use crate::types::{Capability, Epoch, Incarnation, NodeId, NodeName, PartitionId};
 
 /// `Err` describes the violated invariant.
 pub(super) type Checked = Result<(), String>;
@@ -49,6 +50,8 @@ pub(super) struct Checker {
     offered: BTreeSet<(PartitionId, Epoch, NodeId, NodeId)>,
     /// The same, without the target.
     offered_epochs: BTreeSet<(PartitionId, Epoch, NodeId)>,
+    /// Every completed refill, as (partition, epoch, target).
+    refilled: BTreeSet<(PartitionId, Epoch, NodeId)>,
     hooks: BTreeMap<HookKey, Hooks>,
     /// The partitions of each running hook call, by (process, run, operation).
     running: BTreeMap<(usize, u32, OpId), Vec<PartitionId>>,
@@ -133,6 +136,19 @@ impl Checker {
         self.offered.insert((partition, epoch, from, to));
     }
 
+    pub(super) fn refilled(&mut self, request: &RefillRequest) {
+        self.refilled.insert((request.partition, request.epoch, request.to.clone()));
+    }
+
+    /// Checks an offer between two nodes that support refills.
+    pub(super) fn check_refilled(&self, offer: &Offer, to: &NodeId) -> Checked {
+        if self.refilled.contains(&(offer.partition, offer.epoch, to.clone())) {
+            return Ok(());
+        }
+
+        Err(format!("partition {}: e{} is offered to {to} without a refill", offer.partition, offer.epoch))
+    }
+
     pub(super) fn on_own(&mut self, hook_key: HookKey, epoch: Epoch, op: OpId) -> Checked {
         let (process, run_id, partition) = hook_key;
         let hooks = self.hooks.entry(hook_key).or_default();
@@ -214,6 +230,8 @@ impl Checker {
             .retain(|(entry_partition, entry_epoch), _| *entry_partition != partition || *entry_epoch >= epoch);
         self.offered
             .retain(|(entry_partition, entry_epoch, ..)| *entry_partition != partition || *entry_epoch >= epoch);
+        self.refilled
+            .retain(|(entry_partition, entry_epoch, _)| *entry_partition != partition || entry_epoch.next() >= epoch);
         self.offered_epochs
             .retain(|(entry_partition, entry_epoch, _)| *entry_partition != partition || entry_epoch.next() >= epoch);
     }
@@ -242,4 +260,9 @@ pub(super) fn check_lease_transition(
     }
 
     Ok(())
+}
+
+/// Whether the machine runs a release that sends and accepts refills.
+pub(super) fn supports_refills(machine: &Machine) -> bool {
+    MemberFacts::decode(&machine.state.identity.version).has(Capability::Refills)
 }

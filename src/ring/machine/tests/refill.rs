@@ -11,8 +11,7 @@ fn announcing(node: &str, since: u64, labels: &str) -> (Key, Record) {
 }
 
 fn announce_own(harness: &mut Harness, labels: &str) {
-    harness.machine.set_facts(&MemberFacts::decode(&format!("0.5.0+{labels}")));
-    harness.feed(Input::Wake);
+    harness.feed(Input::Facts(MemberFacts::decode(&format!("0.5.0+{labels}"))));
     harness.ack("member.n1");
 }
 
@@ -35,13 +34,12 @@ fn refilling() -> (Harness, RefillRequest) {
 }
 
 fn only_refill(harness: &mut Harness) -> RefillRequest {
-    let [request] = harness.machine.take_refills().try_into().unwrap();
+    let [request] = std::mem::take(&mut harness.refills).try_into().unwrap();
     request
 }
 
 fn finish(harness: &mut Harness, request: &RefillRequest, outcome: RefillOutcome) -> Vec<String> {
-    harness.machine.finish_refill(request, outcome);
-    harness.feed(Input::Wake)
+    harness.feed(Input::Refilled(request.clone(), outcome))
 }
 
 #[test]
@@ -68,7 +66,7 @@ fn a_declined_partition_stays_and_is_offered_again() {
     finish(&mut harness, &request, RefillOutcome::NoRoom);
 
     harness.heartbeat_until(harness.now_ms + 4000);
-    assert_eq!((harness.machine.take_refills(), harness.machine.pending_handoffs()), (Vec::new(), 0));
+    assert_eq!((harness.refills.len(), harness.machine.pending_handoffs()), (0, 0));
 
     harness.heartbeat_until(harness.now_ms + 2000);
     assert!(!only_refill(&mut harness).is_forced);

@@ -77,7 +77,16 @@ pub(super) fn caught_up(harness: &mut Harness, node: &str) -> Vec<String> {
 }
 
 fn silent(harness: &mut Harness, node: &str) -> Vec<String> {
-    harness.feed(Input::Silent { partition: PARTITION, epoch: Epoch::new(4), node: id(node, 1) })
+    harness.feed(Input::Silent {
+        partition: PARTITION,
+        epoch: Epoch::new(4),
+        node: id(node, 1),
+        needs_full_sync: false,
+    })
+}
+
+fn needs_full_sync(harness: &mut Harness, node: &str) -> Vec<String> {
+    harness.feed(Input::Silent { partition: PARTITION, epoch: Epoch::new(4), node: id(node, 1), needs_full_sync: true })
 }
 
 fn add_n3_action(revision: u64) -> String {
@@ -245,8 +254,7 @@ fn a_plan_shrinks_the_set_below_a_majority_only_if_too_few_nodes_remain() {
 #[test]
 fn a_retained_member_is_removed_once_another_has_joined() {
     let mut harness = serving();
-    harness.machine.mark_needs_full_sync(PARTITION, Epoch::new(4), &id("n2", 1));
-    assert!(silent(&mut harness, "n2").is_empty());
+    assert!(needs_full_sync(&mut harness, "n2").is_empty());
 
     caught_up(&mut harness, "n3");
     caught_up(&mut harness, "n3");
@@ -260,8 +268,7 @@ fn the_only_follower_is_removed_if_it_needs_a_full_sync() {
     harness.see(plan_with_row(2, "n1,n2"));
     assert!(silent(&mut harness, "n2").is_empty());
 
-    harness.machine.mark_needs_full_sync(PARTITION, Epoch::new(4), &id("n2", 1));
-    let actions = silent(&mut harness, "n2");
+    let actions = needs_full_sync(&mut harness, "n2");
     assert!(actions.iter().any(|action| action.ends_with("e4 Held")), "{actions:?}");
 }
 

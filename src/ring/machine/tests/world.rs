@@ -15,6 +15,7 @@ mod guards;
 mod operators;
 mod process;
 mod recovery;
+mod refills;
 mod replica_retention;
 mod replication;
 mod store;
@@ -131,6 +132,7 @@ struct World {
     history: Option<Vec<String>>,
     /// Whether partitions are replicated.
     replicates: bool,
+    mixes_releases: bool,
     /// Per partition, the writes that the whole in-sync set has acknowledged.
     committed: Vec<Vec<replication::SimVersion>>,
 }
@@ -160,6 +162,7 @@ impl World {
             offers: BTreeMap::new(),
             history: history.then(Vec::new),
             replicates,
+            mixes_releases: false,
             committed: vec![Vec::new(); usize::from(partitions.get())],
         };
 
@@ -292,6 +295,14 @@ fn run_seed_with_return_delays(seed: u64, history: bool) -> (Checked, Vec<String
     run_world(World { timing: timing_with_return_delays(seed), ..world })
 }
 
+/// Like `run_seed_with_return_delays`, with everything in `refills`.
+fn run_seed_with_refills(seed: u64, history: bool) -> (Checked, Vec<String>) {
+    let mut world = World { timing: timing_with_return_delays(seed), ..World::new(seed, history, true) };
+    world.mix_releases();
+
+    run_world(world)
+}
+
 fn run_world(mut world: World) -> (Checked, Vec<String>) {
     let heals_at = world.fault_rates.fault_duration;
     let result = world.run(heals_at).and_then(|()| world.heal()).and_then(|()| world.run_until_settled());
@@ -302,8 +313,10 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Splits the seeds among threads and returns each thread's first failure.
-fn failures(run_seed: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count: u64) -> Vec<(u64, String)> {
+/// Splits the seeds among threads and reports each thread's first failure. `variable` selects `run_seed` in a replay.
+fn assert_seeds_pass(variable: &str, run_seed: fn(u64, bool) -> (Checked, Vec<String>), default_count: u64) {
+    let first = number("RING_FIRST_SEED").unwrap_or(1);
+    let count = number("RING_SEEDS").unwrap_or(default_count);
     let threads = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
     let stripe = move |offset: u64| {
         let mut seeds = (first + offset..first + count).step_by(usize::try_from(threads).unwrap());
@@ -311,29 +324,22 @@ fn failures(run_seed: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count
     };
 
     let workers: Vec<_> = (0..threads).map(|offset| std::thread::spawn(move || stripe(offset))).collect();
-    workers.into_iter().filter_map(|worker| worker.join().expect("a seed panicked: see above")).collect()
+    let found = Vec::from_iter(workers.into_iter().filter_map(|worker| worker.join().expect("a seed panicked")));
+
+    assert!(
+        found.is_empty(),
+        "{variable} RING_SEED=<seed> cargo test --lib one_seed -- --nocapture replays {found:#?}"
+    );
 }
 
 #[test]
 fn under_any_faults_each_partition_has_one_owner_and_the_ring_settles() {
-    let first = number("RING_FIRST_SEED").unwrap_or(1);
-    let found = failures(run_seed, first, number("RING_SEEDS").unwrap_or(SEEDS));
-    let (seed, reason) = found.first().cloned().unwrap_or_default();
-    assert!(
-        found.is_empty(),
-        "RING_SEED={seed} cargo test --lib one_seed -- --nocapture replays this: {reason}\n{found:#?}"
-    );
+    assert_seeds_pass("", run_seed, SEEDS);
 }
 
 #[test]
 fn under_any_faults_every_in_sync_replica_has_the_committed_writes() {
-    let first = number("RING_FIRST_SEED").unwrap_or(1);
-    let found = failures(run_seed_with_replicas, first, number("RING_SEEDS").unwrap_or(SEEDS_WITH_REPLICAS));
-    let (seed, reason) = found.first().cloned().unwrap_or_default();
-    assert!(
-        found.is_empty(),
-        "RING_COPIES=1 RING_SEED={seed} cargo test --lib one_seed -- --nocapture replays this: {reason}\n{found:#?}"
-    );
+    assert_seeds_pass("RING_COPIES=1", run_seed_with_replicas, SEEDS_WITH_REPLICAS);
 }
 
 /// In this seed, a partition that the node has failed to start becomes claimable while the node lingers.
@@ -354,13 +360,7 @@ fn the_world_with_copies_adds_removes_recovers_moves_and_loses() {
 
 #[test]
 fn with_return_delays_every_in_sync_replica_has_the_committed_writes() {
-    let first = number("RING_FIRST_SEED").unwrap_or(1);
-    let found = failures(run_seed_with_return_delays, first, number("RING_SEEDS").unwrap_or(SEEDS_RETURNING));
-    let (seed, reason) = found.first().cloned().unwrap_or_default();
-    assert!(
-        found.is_empty(),
-        "RING_COPIES=returning RING_SEED={seed} cargo test --lib one_seed -- --nocapture replays this: {reason}\n{found:#?}"
-    );
+    assert_seeds_pass("RING_COPIES=returning", run_seed_with_return_delays, SEEDS_RETURNING);
 }
 
 #[test]
@@ -371,13 +371,27 @@ fn the_simulation_with_return_delays_reserves_and_releases_assignments() {
     assert!(counts.iter().all(|(_, count)| *count > 0), "{counts:?}");
 }
 
-/// Replays `RING_SEED` (default 1) with its history. `RING_COPIES` enables replication; the value
-/// `timing_with_return_delays` also enables return delays.
+#[test]
+fn with_mixed_releases_declines_and_withdrawals_handoffs_are_refilled_and_the_ring_settles() {
+    assert_seeds_pass("RING_COPIES=refills", run_seed_with_refills, SEEDS_WITH_REPLICAS);
+}
+
+#[test]
+fn the_simulation_with_refills_completes_declines_forces_and_withdraws() {
+    let histories: Vec<String> = (1..=40).flat_map(|seed| run_seed_with_refills(seed, true).1).collect();
+    let count = |text: &str| histories.iter().filter(|line| line.contains(text)).count();
+    let counts = [", Done)", ", NoRoom)", ", Failed(", "is_forced: true", "Withdraw("].map(|text| (text, count(text)));
+    assert!(counts.iter().all(|(_, count)| *count > 0), "{counts:?}");
+}
+
+/// Replays `RING_SEED` (default 1) with its history. `RING_COPIES` enables replication; the values `returning` and
+/// `refills` select those simulations.
 #[test]
 fn one_seed_can_be_replayed() {
     let seed = number("RING_SEED");
     let run_seed = match std::env::var("RING_COPIES").as_deref() {
         Ok("returning") => run_seed_with_return_delays,
+        Ok("refills") => run_seed_with_refills,
         Ok(_) => run_seed_with_replicas,
         Err(_) => run_seed,
     };

@@ -36,8 +36,8 @@ impl State {
 
         for node in live() {
             let report = node.machine.as_ref()?.report();
-            if !report.joined || report.suspended || !report.moves.is_empty() {
-                return Some(format!("{} has not joined, is suspended, or moves a partition", node.name));
+            if !report.joined || report.suspended || report.draining || !report.moves.is_empty() {
+                return Some(format!("{} has not joined, is suspended, drains, or moves a partition", node.name));
             }
         }
 
@@ -49,6 +49,12 @@ impl State {
         let Some((Key::Plan, (_, Record::Plan(plan)))) = self.kv.records.get_key_value(&Key::Plan) else {
             return Some("no plan".to_owned());
         };
+
+        // The wait before an empty start is too long for the model.
+        if self.nodes.iter().filter_map(|node| node.machine.as_ref()).any(|machine| machine.waits(partition).is_some())
+        {
+            return None;
+        }
 
         let planned = plan.rows[partition.index()].first();
         let is_as_planned = owner.is_some() && owner.as_ref().map(|(id, _)| &id.node) == planned;

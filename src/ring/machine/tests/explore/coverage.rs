@@ -11,6 +11,11 @@ pub(super) enum CoverageEvent {
     LeaseAcquired,
     Planned,
     MoveStarted,
+    Refilled,
+    Declined,
+    /// Refilled although the target had no room.
+    Forced,
+    Left,
     HandedOff,
     MoveAbandoned,
     Reclaimed,
@@ -30,10 +35,14 @@ pub(super) enum CoverageEvent {
     HandedOffAndTakenOver,
 }
 
-pub(super) const ALL_EVENTS: [CoverageEvent; 18] = [
+pub(super) const ALL_EVENTS: [CoverageEvent; 22] = [
     CoverageEvent::LeaseAcquired,
     CoverageEvent::Planned,
     CoverageEvent::MoveStarted,
+    CoverageEvent::Refilled,
+    CoverageEvent::Declined,
+    CoverageEvent::Forced,
+    CoverageEvent::Left,
     CoverageEvent::HandedOff,
     CoverageEvent::MoveAbandoned,
     CoverageEvent::Reclaimed,
@@ -93,6 +102,7 @@ impl Tally {
             Event::Owned { origin: Origin::Takeover, .. } => self.count(CoverageEvent::TakenOver),
             Event::Owned { origin: Origin::Abandoned, .. } => self.count(CoverageEvent::Reclaimed),
             Event::Evicted { .. } => self.count(CoverageEvent::Evicted),
+            Event::Left => self.count(CoverageEvent::Left),
             Event::Suspended => self.count(CoverageEvent::Suspended),
             Event::Resumed { .. } => self.count(CoverageEvent::Resumed),
             Event::LeaseLost { .. } => self.count(CoverageEvent::LeaseLost),

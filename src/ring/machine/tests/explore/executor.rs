@@ -1,13 +1,15 @@
 //! Executes the machines' actions in the model, standing in for the node's event loop, server and hooks, and for the
 //! store.
 
+use std::collections::BTreeSet;
+
 use super::coverage::{CoverageEvent, Tally};
 use super::state::{
     InFlightWrite, InboxItem, Node, SimPartition, SimSlotMode, SimWatchItem, State, TimedDelivery, follows,
 };
 use crate::coord::{CasError, Key, Lease, LeaseState, Record, Update};
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
-use crate::ring::machine::tests::invariants::{Checked, GroundTruth, check_lease_transition};
+use crate::ring::machine::tests::invariants::{Checked, GroundTruth, check_lease_transition, supports_refills};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
 /// Zeroes a lease's renewal count, which is informational and must not distinguish states.
@@ -37,6 +39,10 @@ impl State {
         verified.take_if(|inputs| inputs.claims_version != claims || inputs.plan != plan);
         verified.iter_mut().for_each(|inputs| inputs.claims_version = 0);
         machine.state.view.claims_version = 0;
+
+        let is_tracked = machine.state.tracked_membership == Some(machine.state.view.membership_version);
+        machine.state.tracked_membership = is_tracked.then_some(0);
+        machine.state.view.membership_version = 0;
     }
 
     /// Feeds an input to a machine and executes its actions.
@@ -54,7 +60,7 @@ impl State {
         let now = self.now;
         let Some(machine) = &mut self.nodes[index].make_mut().machine else { return Ok(None) };
 
-        let actions = machine.step(now, input);
+        let actions = machine.handle(now, [input]);
         self.forget_counts(index);
 
         let mut rejection = None;
@@ -122,6 +128,10 @@ impl State {
                 let partition = offer.partition;
                 let epoch = offer.epoch;
 
+                if [&from, &to].into_iter().all(|id| self.machine_of(id).is_some_and(supports_refills)) {
+                    self.checker.check_refilled(&offer, &to)?;
+                }
+
                 self.checker.make_mut().offered(partition, epoch, from, to.clone());
 
                 match self.nodes.iter().position(|node| node.id().as_ref() == Some(&to)) {
@@ -133,12 +143,26 @@ impl State {
                     ),
                 }
             }
-            Action::LetGo { .. }
+            Action::Refill(request) => self.post(index, self.now, InboxItem::Refilled(request)),
+            Action::Replicate { op, partition, epoch, copies } => {
+                let added = copies.pending.into_iter().flatten().filter(|id| !copies.in_sync.contains(id));
+                let inbox = &mut self.node(index).inbox;
+                inbox.retain(
+                    |pending| !matches!(pending.item, InboxItem::CaughtUp { partition: p, .. } if p == partition),
+                );
+
+                for node in BTreeSet::from_iter(added.chain(copies.learners)) {
+                    self.post(index, self.now, InboxItem::CaughtUp { partition, epoch, node, op });
+                }
+            }
+            Action::Recover { partition, epoch, survivors } => {
+                self.post(index, self.now, InboxItem::Recovered { partition, epoch, survivors });
+            }
+            Action::LetGo { .. } => self.post(index, self.now, InboxItem::LetGone),
+            Action::Vacancy { .. }
             | Action::Route { .. }
             | Action::Unsubscribe { .. }
             | Action::AnswerOffer { .. }
-            | Action::Replicate { .. }
-            | Action::Recover { .. }
             | Action::Copy { .. }
             | Action::Emit(_)
             | Action::Finish(_) => {}
@@ -304,14 +328,15 @@ impl State {
     /// Ends an incarnation. An evicted node may restart.
     fn finished(&mut self, index: usize, outcome: &IncarnationOutcome, tally: &mut Tally) -> Checked {
         let session = self.nodes[index].session;
-        let IncarnationOutcome::Evicted = outcome else {
+        let (IncarnationOutcome::Evicted | IncarnationOutcome::Left) = outcome else {
             return Err(format!("{} ended as {outcome:?}", self.nodes[index].name));
         };
 
         self.checker.check_all_released(index, session)?;
         self.end(index);
 
-        if self.scenario.returns { self.start(index, tally) } else { Ok(()) }
+        let returns = self.scenario.returns && *outcome == IncarnationOutcome::Evicted;
+        if returns { self.start(index, tally) } else { Ok(()) }
     }
 
     /// Removes a machine and everything in flight to it. Its pending writes may still land.

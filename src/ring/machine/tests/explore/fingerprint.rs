@@ -130,8 +130,9 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         timing: _,
         now: _,
         view,
-        // The explored rings have no memory limit.
-        refills: _,
+        refills,
+        // This only saves work.
+        tracked_membership: _,
         // Only an alert reads this.
         has_reused_name: _,
         ring_seen,
@@ -141,7 +142,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         suspended_at,
         disconnected_at,
         drain_requested_at,
-        // Only the driver sets this.
+        // No drain times out in the model.
         drain_progress_at: _,
         leaves_permanently,
         awaited_successors,
@@ -171,7 +172,10 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
     (suspended_at, disconnected_at, drain_requested_at, leaves_permanently, awaited_successors, failure_reason)
         .hash(words);
     (member_op, member_retry_at, member_conflict_at, observer, coordination, slots, last_reconcile_context).hash(words);
-    pacing.hash(words);
+    (pacing, refills).hash(words);
+
+    // These times are compared even when they are older than a lease.
+    refills.declined.values().for_each(|until| drain_requested_at.map(|at| at < *until).hash(words));
 }
 
 /// Hashes a pending item. All overdue times are equivalent.

@@ -14,7 +14,7 @@ use super::shared_part::SharedPart;
 use crate::coord::{
     CasError, Claim, ClaimState, Key, Lease, PlanRecord, Record, Revision, RingConfig, Update, WatchScope,
 };
-use crate::ring::io::{Input, Offer, OpId};
+use crate::ring::io::{Input, Offer, OpId, RefillRequest};
 use crate::ring::machine::Machine;
 use crate::ring::machine::tests::invariants::{Checker, GroundTruth};
 use crate::ring::settings::{Identity, Timing};
@@ -38,6 +38,9 @@ pub(super) struct Budget {
     pub(super) crashes: u8,
     pub(super) pauses: u8,
     pub(super) timeouts: u8,
+    pub(super) drains: u8,
+    pub(super) declines: u8,
+    pub(super) withdrawals: u8,
 }
 
 /// The parameters of an exploration.
@@ -55,6 +58,8 @@ pub(super) struct Scenario {
     pub(super) returns: bool,
     /// Whether pending messages are delivered in one fixed order: see `transitions`.
     pub(super) fixed_order: bool,
+    /// The version that each node announces, in a ring that replicates.
+    pub(super) versions: Option<[&'static str; NODES]>,
 }
 
 /// How the RPC server handles requests for a partition.
@@ -107,12 +112,37 @@ pub(super) enum InboxItem {
         partition: PartitionId,
         epoch: Epoch,
     },
+    /// A follower has caught up, unless it is gone.
+    CaughtUp {
+        partition: PartitionId,
+        epoch: Epoch,
+        node: NodeId,
+        op: OpId,
+    },
+    Recovered {
+        partition: PartitionId,
+        epoch: Epoch,
+        survivors: Vec<NodeId>,
+    },
+    Refilled(RefillRequest),
+    LetGone,
     Offered(Offer),
     OfferRejected {
         partition: PartitionId,
         epoch: Epoch,
         reason: String,
     },
+}
+
+impl InboxItem {
+    /// The node whose response this is.
+    pub(super) fn responder(&self) -> Option<&NodeId> {
+        match self {
+            Self::Transferred { to, .. } | Self::Refilled(RefillRequest { to, .. }) => Some(to),
+            Self::CaughtUp { node, .. } => Some(node),
+            _ => None,
+        }
+    }
 }
 
 /// An item with the earliest and latest time of its delivery.
@@ -290,6 +320,10 @@ pub(super) fn timing() -> Timing {
         move_timeout: HEARTBEAT * 3,
         hook_slow: never,
         hook_limit: never,
+        // A drain that is stuck must not end.
+        drain_timeout: never,
+        let_go_limit: never,
+        linger: HEARTBEAT,
         backoff: HEARTBEAT,
         backoff_max: HEARTBEAT,
         ..Timing::for_lease(LEASE)
@@ -382,13 +416,14 @@ impl State {
             zone: None,
             weight: if index + 1 == NODES { self.scenario.weight } else { 1 },
             http: None,
-            version: String::new(),
-            replicates: false,
+            version: self.scenario.versions.map_or("", |versions| versions[index]).to_owned(),
+            replicates: self.scenario.versions.is_some(),
             former: None,
         };
 
         let mut machine = Machine::new(identity, timing(), now);
         machine.state.last_op = OPS | incarnation << 32;
+        machine.state.refills.retry_delay = HEARTBEAT;
 
         let scope = machine.first_scope();
         node.machine = Some(machine);
@@ -398,6 +433,10 @@ impl State {
         self.watch_leases(index, scope);
 
         self.step(index, Input::Connection(true), tally)
+    }
+
+    pub(super) fn machine_of(&self, id: &NodeId) -> Option<&Machine> {
+        self.nodes.iter().find(|node| node.id().as_ref() == Some(id))?.machine.as_ref()
     }
 
     /// The latest delivery time of a message sent now.

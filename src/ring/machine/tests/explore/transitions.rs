@@ -7,7 +7,8 @@ use super::coverage::{CoverageEvent, Tally};
 use super::shared_part::SharedPart;
 use super::state::{HEARTBEAT, InFlightWrite, InboxItem, Node, SimSlotMode, SimWatchItem, State, TimedDelivery};
 use crate::coord::{CasError, Key, LeaseState, Record, Update};
-use crate::ring::io::{Action, Input, OpId};
+use crate::ring::io::{Action, Input, OpId, RefillOutcome};
+use crate::ring::machine::tests::invariants::supports_refills;
 use crate::types::Time;
 
 /// An operation ID reserved for the explorer.
@@ -46,6 +47,10 @@ pub(super) enum Move {
     Pause(u8),
     /// A paused process resumes.
     Resume(u8),
+    Drain(u8),
+    Withdraw(u8),
+    /// The target of a refill in a node's inbox has no room.
+    Decline(u8, u8),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +87,7 @@ impl State {
         match step {
             Move::LoseResponse(_) | Move::Defer(_) | Move::TickDeferring(_) | Move::TickPausing(_) => true,
             Move::Join | Move::Crash(_) | Move::Pause(_) | Move::TimeOutResponse(..) => true,
+            Move::Drain(_) | Move::Withdraw(_) | Move::Decline(..) => true,
             Move::Arrive(number) => self.writes[usize::from(number)].stray,
             _ => false,
         }
@@ -130,6 +136,10 @@ impl State {
             overdue |= pending.by <= self.now;
             moves.push(Move::Inbox(index, byte(number)));
 
+            if self.budget.declines > 0 && matches!(&pending.item, InboxItem::Refilled(request) if !request.is_forced) {
+                moves.push(Move::Decline(index, byte(number)));
+            }
+
             if matches!(pending.item, InboxItem::WriteResult { deadline, .. } if deadline <= self.now && deadline > pending.from)
             {
                 moves.push(Move::TimeOutResponse(index, byte(number)));
@@ -160,7 +170,7 @@ impl State {
         (overdue.is_empty(), overdue)
     }
 
-    /// Adds joins, crashes, pauses and resumes.
+    /// Adds joins, crashes, withdrawals, drains, pauses and resumes.
     ///
     /// Stopping a process slightly earlier or later makes no difference unless something could reach it in between. So
     /// it stops only where something could, or where time would advance.
@@ -175,10 +185,11 @@ impl State {
             }
 
             let awaited = |other: &SharedPart<Node>| {
-                other.inbox.iter().any(|pending| match &pending.item {
-                    InboxItem::Transferred { to, .. } => node.id().as_ref() == Some(to),
-                    _ => false,
-                })
+                other
+                    .inbox
+                    .iter()
+                    .filter_map(|pending| pending.item.responder())
+                    .any(|id| node.id().as_ref() == Some(id))
             };
 
             let writes = self.writes.iter().any(|write| write.process == index && !write.stray);
@@ -190,20 +201,15 @@ impl State {
             if node.runs() && (idle || reached || writes || self.nodes.iter().any(awaited)) {
                 moves.extend((self.budget.crashes > 0).then_some(Move::Crash(byte(index))));
                 moves.extend((self.budget.pauses > 0).then_some(Move::Pause(byte(index))));
+                moves.extend((self.budget.withdrawals > 0).then_some(Move::Withdraw(byte(index))));
+                moves.extend((self.budget.drains > 0).then_some(Move::Drain(byte(index))));
             }
         }
     }
 
     fn can_arrive(&self, pending: &TimedDelivery<InboxItem>) -> bool {
-        let is_present = match &pending.item {
-            // A paused target cannot acknowledge chunks.
-            InboxItem::Transferred { to, .. } => {
-                !self.nodes.iter().any(|node| node.paused && node.id().as_ref() == Some(to))
-            }
-            _ => true,
-        };
-
-        pending.from <= self.now && is_present
+        let is_paused = |id| self.nodes.iter().any(|node| node.paused && node.id().as_ref() == Some(id));
+        pending.from <= self.now && !pending.item.responder().is_some_and(is_paused)
     }
 
     /// The next deadline in the model.
@@ -288,6 +294,22 @@ impl State {
                 self.pause(usize::from(index), tally);
                 Ok(())
             }
+            Move::Drain(index) => {
+                self.budget.drains -= 1;
+                self.step(usize::from(index), Input::Drain, tally)
+            }
+            Move::Withdraw(index) => {
+                self.budget.withdrawals -= 1;
+                self.step(usize::from(index), Input::Withdraw(String::new()), tally)
+            }
+            Move::Decline(index, number) => {
+                let pending = self.nodes[usize::from(index)].make_mut().inbox.remove(usize::from(number));
+                let InboxItem::Refilled(request) = pending.item else { unreachable!() };
+
+                self.budget.declines -= 1;
+                tally.count(CoverageEvent::Declined);
+                self.step(usize::from(index), Input::Refilled(request, RefillOutcome::NoRoom), tally)
+            }
             Move::Resume(index) => {
                 self.nodes[usize::from(index)].make_mut().paused = false;
                 Ok(())
@@ -335,10 +357,26 @@ impl State {
                 Input::Idle { partition, epoch }
             }
             InboxItem::Transferred { to, partition, epoch } => {
-                let is_present = self.nodes.iter().any(|node| node.id().as_ref() == Some(&to));
+                let is_present = self.machine_of(&to).is_some();
                 let result = if is_present { Ok(1) } else { Err("no responders".to_owned()) };
                 Input::Transferred { partition, epoch, result }
             }
+            InboxItem::CaughtUp { partition, epoch, node, op } => match self.machine_of(&node) {
+                Some(_) => Input::CaughtUp { partition, epoch, node, op },
+                // The owner learns of the failure from the plan.
+                None => return Ok(()),
+            },
+            InboxItem::Recovered { partition, epoch, mut survivors } => {
+                survivors.retain(|id| self.machine_of(id).is_some());
+                Input::Recovered { partition, epoch, result: Ok(survivors) }
+            }
+            InboxItem::Refilled(request) if self.machine_of(&request.to).is_some_and(supports_refills) => {
+                tally.count(if request.is_forced { CoverageEvent::Forced } else { CoverageEvent::Refilled });
+                self.checker.make_mut().refilled(&request);
+                Input::Refilled(request, RefillOutcome::Done)
+            }
+            InboxItem::Refilled(request) => Input::Refilled(request, RefillOutcome::Failed("no response".to_owned())),
+            InboxItem::LetGone => Input::LetGone,
             InboxItem::Offered(offer) => {
                 let sender = self.nodes.iter().position(|node| node.id().as_ref() == Some(&offer.from));
                 let partition = offer.partition;
@@ -389,7 +427,7 @@ impl State {
         let mut node = Node::clone(&self.nodes[index]);
         let Some(machine) = &mut node.machine else { return Ok(None) };
 
-        let actions = machine.step(self.now, Input::Wake);
+        let actions = machine.handle(self.now, [Input::Wake]);
         let [Action::Cas { op, key, expected, record, heartbeat: true, timeout, .. }] = &actions[..] else {
             return Ok(None);
         };

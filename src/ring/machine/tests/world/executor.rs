@@ -6,7 +6,7 @@ use super::checker::Checked;
 use super::process::WorldSlotMode;
 use super::store::WorldWrite;
 use super::{LEASE, MS, World, WorldEvent};
-use crate::ring::io::{Action, IncarnationOutcome, Input, Offer, OpId};
+use crate::ring::io::{Action, IncarnationOutcome, Input, Offer, OpId, RefillOutcome};
 use crate::types::{Epoch, NodeId, PartitionId};
 
 /// Offer IDs start here so as not to collide with the machine's own operation IDs, which start at zero.
@@ -42,7 +42,11 @@ impl World {
         let local = self.processes[process].local(self.now);
         let Some(machine) = &mut self.processes[process].machine else { return Ok(()) };
 
-        let actions = machine.step(local, input);
+        if let Input::Refilled(request, RefillOutcome::Done) = &input {
+            self.checker.refilled(request);
+        }
+
+        let actions = machine.handle(local, [input]);
         for action in actions {
             self.trace_action(process, &action);
 
@@ -113,7 +117,14 @@ impl World {
             Action::OnRelease { op, grants, .. } => self.release(process, op, &grants)?,
             Action::Transfer { partition, in_sync: true, .. } => self.transfer_in_sync(process, partition),
             Action::Transfer { partition, epoch, .. } => self.transfer(process, partition, epoch),
-            Action::SendOffer { to, offer } => self.send_offer(process, to, offer),
+            Action::SendOffer { to, offer } => {
+                if self.supports_refills(&offer.from) && self.supports_refills(&to) {
+                    self.checker.check_refilled(&offer, &to)?;
+                }
+
+                self.send_offer(process, to, offer);
+            }
+            Action::Refill(request) => self.refill(process, request),
             Action::AnswerOffer { op, result } => self.reply_to_offer(op, result),
             Action::LetGo { .. } => {
                 let session = self.processes[process].session;
@@ -125,7 +136,8 @@ impl World {
             }
             Action::Recover { partition, epoch, survivors } => self.recover(process, partition, epoch, &survivors),
             Action::Copy { partition, epoch, wanted } => self.set_replica_wanted(process, partition, epoch, wanted)?,
-            Action::Route { .. } | Action::Unsubscribe { .. } | Action::Emit(_) | Action::Finish(_) => {}
+            Action::Route { .. } | Action::Unsubscribe { .. } | Action::Vacancy { .. } => {}
+            Action::Emit(_) | Action::Finish(_) => {}
         }
 
         Ok(())

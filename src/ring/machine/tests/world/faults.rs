@@ -73,6 +73,8 @@ pub(super) enum Fault {
     DuplicateName(usize),
     /// Operators change the configuration.
     Reconfigure,
+    /// The node withdraws, or its driver has a new reading.
+    DriverInput(usize),
 }
 
 impl World {
@@ -192,6 +194,7 @@ impl World {
                 self.add_process(self.processes[process].name.clone());
                 self.start(self.processes.len() - 1)
             }
+            Fault::DriverInput(process) => self.deliver_driver_input(process),
             Fault::Reconfigure => self.write_random_config(),
             _ => Ok(()),
         }
@@ -215,7 +218,7 @@ impl World {
             zone: None,
             weight: 1,
             http: None,
-            version: "0".to_owned(),
+            version: self.choose_version().to_owned(),
             replicates: self.replicates,
             former: None,
         };

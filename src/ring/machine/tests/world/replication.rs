@@ -325,7 +325,7 @@ impl World {
                 WorldEvent::Deliver {
                     process: context.process,
                     session: context.session,
-                    input: Input::Silent { partition, epoch, node },
+                    input: Input::Silent { partition, epoch, node, needs_full_sync: false },
                 },
             );
         }

@@ -62,7 +62,7 @@ impl FlushHandler<'_> {
         let mut states = BTreeMap::<Destination, FlushState>::new();
 
         // After a restart of this loop, resume the flushes that were in flight.
-        for partition in self.store.partitions() {
+        for partition in self.store.partitions().iter() {
             self.store.pending_writes.schedule_flush(partition.id);
         }
 

@@ -82,7 +82,7 @@ impl Orphans {
         }
 
         let mut held_keys = 0;
-        for partition in store.partitions() {
+        for partition in store.partitions().iter() {
             let data = partition.read();
             held_keys += data.owner().map_or(0, |_| data.outbox.held_len());
         }

@@ -286,7 +286,7 @@ impl CacheStore {
         let mut dedup_bytes = 0;
         let mut owned_dedup_bytes = 0;
 
-        for partition in partitions {
+        for partition in partitions.iter() {
             let mut data = partition.write();
             data.dedup.set_budget(dedup_budget);
             data.dedup.limit_callers(max_caller_ids);

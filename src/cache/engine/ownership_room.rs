@@ -99,7 +99,7 @@ impl CacheStore {
             ..MemoryUsage::default()
         };
 
-        for partition in self.partitions() {
+        for partition in self.partitions().iter() {
             let data = partition.read();
             usage.held_bytes += data.bytes();
             usage.capacity_bytes = self.limit_bytes.min(usage.capacity_bytes + data.dedup.bytes());

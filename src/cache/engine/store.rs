@@ -201,7 +201,11 @@ impl CacheStore {
     /// the last call stopped. Also releases memory that partitions no longer need.
     pub(in crate::cache) fn sweep(&self, now: Time, max_deadlines: usize) -> SweepCounts {
         let mut swept = SweepCounts::default();
-        for partition in self.partitions_to_sweep() {
+        let last = *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner);
+        let partitions = self.partitions();
+        let (earlier, later) = partitions.split_at(partitions.partition_point(|partition| Some(partition.id) <= last));
+
+        for partition in later.iter().chain(earlier) {
             while swept.examined < max_deadlines {
                 let batch_size = EXPIRY_BATCH_ENTRIES.min(max_deadlines - swept.examined);
                 let SweepCounts { examined, removed } = partition.write().map.sweep(now, batch_size);
@@ -213,14 +217,14 @@ impl CacheStore {
                 }
             }
 
-            self.sweep_invalidated(&partition, now);
+            self.sweep_invalidated(partition, now);
             let mut data = partition.write();
             data.dedup.expire(now);
             data.trim_rejections();
             data.permits.expire(now);
             data.recent_writes.expire(now);
             drop(data);
-            self.release_unused(&partition, now);
+            self.release_unused(partition, now);
             *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner) = Some(partition.id);
 
             if swept.examined >= max_deadlines {
@@ -253,7 +257,7 @@ impl CacheStore {
             ..CacheStats::default()
         };
 
-        for partition in self.table.all() {
+        for partition in self.partitions().iter() {
             let data = partition.read();
             let entries = data.map.len() as u64;
             let with_ttl = data.map.deadline_count() as u64;
@@ -287,17 +291,7 @@ impl CacheStore {
         partition
     }
 
-    /// All partitions, beginning after the one swept last.
-    fn partitions_to_sweep(&self) -> Vec<Arc<Partition>> {
-        let last = *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut partitions = self.table.all();
-        let start = partitions.partition_point(|partition| Some(partition.id) <= last);
-
-        partitions.rotate_left(start);
-        partitions
-    }
-
-    pub(in crate::cache) fn partitions(&self) -> Vec<Arc<Partition>> {
+    pub(in crate::cache) fn partitions(&self) -> Arc<[Arc<Partition>]> {
         self.table.all()
     }
 
@@ -312,7 +306,7 @@ impl CacheStore {
 
     /// Starts or ends a replay, in which new entries get their uses from `record`.
     pub(in crate::cache) fn recall_usage(&self, record: Option<Arc<UsageRecord>>) {
-        for partition in self.partitions() {
+        for partition in self.partitions().iter() {
             partition.write().map.recall_usage(record.clone());
         }
 

@@ -51,6 +51,10 @@ pub(in crate::cli) fn retain_freed_pages() {
 /// Lets jemalloc reuse freed pages while the process is well below `memory_bytes` and the entries are not growing.
 /// Never returns.
 pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
+    if memory_bytes <= HEADROOM_BYTES {
+        return std::future::pending().await;
+    }
+
     let mut is_retaining = false;
     let mut last_bytes = 0;
     for check in (0..PURGE_EVERY_CHECKS).cycle() {

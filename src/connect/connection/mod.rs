@@ -68,6 +68,7 @@ struct ConnectionInner {
     /// Why the connection last left a faulty server, and when.
     departure: Mutex<Option<(String, Instant)>>,
     bucket_failures: AtomicU64,
+    watch_messages: AtomicU64,
     payload_limit: PayloadLimit,
     payload_limit_outdated: Arc<Notify>,
     clustered: bool,
@@ -78,6 +79,7 @@ struct ConnectionInner {
 #[derive(Clone, Copy)]
 pub(crate) struct Traffic {
     pub(crate) bytes: u64,
+    /// Without those that watches on a bucket have read, so it can decrease.
     pub(crate) messages: u64,
     pub(crate) responses: u64,
 }
@@ -180,6 +182,7 @@ impl Connection {
             server_choice,
             departure: Mutex::default(),
             bucket_failures: AtomicU64::new(0),
+            watch_messages: AtomicU64::new(0),
             payload_limit,
             payload_limit_outdated: Arc::default(),
             tasks: Mutex::default(),
@@ -271,12 +274,17 @@ impl Connection {
 
     pub(crate) fn traffic(&self) -> Traffic {
         let statistics = self.inner.client.statistics();
+        let watch_messages = self.inner.watch_messages.load(Ordering::Relaxed);
 
         Traffic {
             bytes: statistics.in_bytes.load(Ordering::Relaxed),
-            messages: statistics.in_messages.load(Ordering::Relaxed),
+            messages: statistics.in_messages.load(Ordering::Relaxed).saturating_sub(watch_messages),
             responses: self.inner.inbox.arrivals(),
         }
+    }
+
+    pub(crate) fn record_watch_message(&self) {
+        self.inner.watch_messages.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that a write or a watch got no response from a ring's bucket, which may be this server's fault.

@@ -312,6 +312,8 @@ impl KvFeed {
             .ok_or_else(|| "connection closed".to_owned())?;
 
         self.consumers[index].last_received_at = Instant::now();
+        self.connection.record_watch_message();
+
         let event = match message.status {
             None => self.delivery(index, message).map(FeedEvent::Delivery),
             Some(StatusCode::IDLE_HEARTBEAT) => self.heartbeat(index, &message),

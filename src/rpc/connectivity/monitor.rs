@@ -205,7 +205,7 @@ impl ConnectivityMonitor {
 
     fn take_due_peers(&mut self) -> Vec<NodeId> {
         let messages = self.prober.data.traffic().messages;
-        let is_busy = messages - std::mem::replace(&mut self.messages, messages) >= BUSY_MESSAGES;
+        let is_busy = messages.saturating_sub(std::mem::replace(&mut self.messages, messages)) >= BUSY_MESSAGES;
         let has_turn = self.prober.heartbeat.is_some() && (is_busy || self.ticks.is_multiple_of(PEER_TICKS));
 
         let mut due = self.prober.participant.table().map(|table| table.take_overdue_owners()).unwrap_or_default();

@@ -51,13 +51,17 @@ impl PeerBook {
             return;
         };
 
+        self.me = me;
+        if others.len() == self.reports.len() && others.iter().all(|id| self.reports.contains_key(id)) {
+            return;
+        }
+
         let mut known = std::mem::take(&mut self.reports);
         for id in others {
             let report = known.remove(&id).flatten();
             self.reports.insert(id, report);
         }
 
-        self.me = me;
         self.silent.retain(|id| self.reports.contains_key(id));
         self.round.retain(|id| self.reports.contains_key(id));
     }

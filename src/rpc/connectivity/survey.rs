@@ -64,7 +64,13 @@ impl Prober {
     pub(super) async fn survey(&self, book: &mut PeerBook, timeout: Duration, may_yield: bool) -> Survey {
         let server = self.data.server_name();
         let silent = book.sample(true, &server);
-        let witnesses = book.sample(false, &server);
+        let mut witnesses = book.sample(false, &server);
+
+        // There are no routes to compare. In an overload, each further peer would seem silent and cause a survey.
+        if !self.data.has_other_servers() {
+            witnesses.truncate(usize::from(silent.is_empty()));
+        }
+
         let peers = [silent.as_slice(), &witnesses].concat();
 
         let nodes = peers.iter().chain(&book.me).map(|id| peer_probe(&self.ring, id, self.data.max_payload()));

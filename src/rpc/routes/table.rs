@@ -247,12 +247,22 @@ impl RouteTable {
     pub fn update(&self, changes: impl IntoIterator<Item = (PartitionId, Option<(NodeId, Epoch)>)>) {
         let mut table = self.shared.routes.write().unwrap_or_else(PoisonError::into_inner);
         let VersionedRoutes { rows, links, .. } = &mut *table;
+        let mut has_replaced = false;
+
         for (partition, owner) in changes {
-            if let Some(row) = rows.get_mut(partition.index()) {
+            let Some(row) = rows.get_mut(partition.index()) else { continue };
+
+            // Most writes of a claim change only its replicas.
+            let known = row.as_ref().map(|row| (&row.route.owner, row.route.epoch));
+            if known != owner.as_ref().map(|(owner, epoch)| (owner, *epoch)) {
+                has_replaced |= row.is_some();
                 *row = owner.map(|(owner, epoch)| Arc::new(PreparedRoute::new(&self.ring, owner, epoch, links)));
             }
         }
-        links.retain(|_, link| Arc::strong_count(link) > 1);
+
+        if has_replaced {
+            links.retain(|_, link| Arc::strong_count(link) > 1);
+        }
 
         table.version += 1;
         drop(table);

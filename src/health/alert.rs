@@ -15,144 +15,105 @@ const RESOLVE_DELAY: Duration = Duration::from_secs(5);
 /// Length at which an alert's detail text is cut. It may quote a long error from a database or service.
 const DETAIL_MAX_CHARS: usize = 300;
 
-/// The condition that an alert reports.
-///
-/// ```no_run
-/// use nats_ring::health::AlertKind;
-///
-/// # async fn example(ring: nats_ring::Ring) -> Result<(), nats_ring::BoxError> {
-/// for alert in ring.health().alerts {
-///     if alert.is_active() && alert.name == AlertKind::HotKey.name() {
-///         println!("{}", alert.detail);
-///     }
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub enum AlertKind {
-    /// Under half of the nodes are active.
-    ClusterUnhealthy,
-    /// Fewer than three nodes are active and they are in different zones, so neither zone has a quorum if the network
-    /// between them fails.
-    SplitBrainRisk,
-    /// Partitions have too few replicas.
-    UnderReplicated,
-    /// Partitions are waiting to move off a node, with no progress.
-    MoveStuck,
-    /// A node's heartbeats are acknowledged so late that its lease repeatedly comes close to expiring.
-    LeaseMarginLow,
-    /// A node is near its memory limit, evicts a large share of its entries, or has no room for its share of the ring.
-    MemoryShort,
-    /// One key accounts for much of a node's load.
-    HotKey,
-    /// A database behind the cache fails, or does not keep up.
-    DatabaseBehind,
-    /// A node is overloaded or has repeated errors.
-    NodeDegraded,
-    /// Persistence is failing: a node cannot write to its data directory.
-    KeepFailing,
-    /// A node keeps failing soon after it starts. The coordinator raises this alert, and the detail names the node.
-    CrashLoop,
-    /// The nodes have different lease durations. The coordinator raises this alert.
-    LeasesDiffer,
-    /// A node could not use files in its data directory, and has moved them aside.
-    UnusedFiles,
-    /// A node cannot write its events to the journal.
-    JournalFailing,
-    /// A node is connected to NATS, but requests do not reach it or its responses are lost.
-    SelfProbeFailing,
-    /// The service's `restore`, `on_own` or `snapshot` fails on a node.
-    HookFailing,
-    /// A node gives up its partitions because its service, such as a sidecar's worker, is down.
-    ServiceDown,
-    /// A partition of a consumed stream has too many messages that are not yet handled.
-    ConsumerLag,
-    /// A key, a partition or a node makes no progress in a consumed stream.
-    ConsumerStalled,
-    /// The state that stateful workers keep in a partition is near its quota.
-    StateQuota,
-    /// Timers or sends of stateful workers keep failing or waiting, or their messages cannot be published.
-    StateStalled,
-    /// A consumed stream has removed messages before they were handled.
-    ConsumerMissed,
-    /// A node cannot reload its file of HTTP tokens, and still accepts the previous tokens.
-    TokensInvalid,
-    /// Sidecars differ in the statuses and headers that they pass between callers and workers.
-    SettingsDiffer,
-    /// A node is connected to NATS, but cannot exchange messages with another node or with the ring's bucket.
-    NetworkFault,
-    /// A node has recently left a NATS server because of a fault of that server or its routes.
-    ServerAvoided,
-    /// A node has too little memory to keep callers' request IDs for 60 s, so a late retry is executed again.
-    RequestIdsDropped,
+/// Defines [`AlertKind`], its list and its names from one table, so that no kind can be missing from `ALL`.
+macro_rules! alert_kinds {
+    ($(#[$attribute:meta])* pub enum AlertKind { $($(#[$doc:meta])* $kind:ident = $name:literal,)+ }) => {
+        $(#[$attribute])*
+        pub enum AlertKind {
+            $($(#[$doc])* $kind,)+
+        }
+
+        impl AlertKind {
+            /// All alert kinds.
+            pub const ALL: &[Self] = &[$(Self::$kind,)+];
+
+            /// The name used in JSON, logs and metrics.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)+
+                }
+            }
+        }
+    };
+}
+
+alert_kinds! {
+    /// The condition that an alert reports.
+    ///
+    /// ```no_run
+    /// use nats_ring::health::AlertKind;
+    ///
+    /// # async fn example(ring: nats_ring::Ring) -> Result<(), nats_ring::BoxError> {
+    /// for alert in ring.health().alerts {
+    ///     if alert.is_active() && alert.name == AlertKind::HotKey.name() {
+    ///         println!("{}", alert.detail);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    #[non_exhaustive]
+    pub enum AlertKind {
+        /// Under half of the nodes are active.
+        ClusterUnhealthy = "cluster-unhealthy",
+        /// Fewer than three nodes are active and they are in different zones, so neither zone has a quorum if the
+        /// network between them fails.
+        SplitBrainRisk = "split-brain-risk",
+        /// Partitions have too few replicas.
+        UnderReplicated = "under-replicated",
+        /// Partitions are waiting to move off a node, with no progress.
+        MoveStuck = "move-stuck",
+        /// A node's heartbeats are acknowledged so late that its lease repeatedly comes close to expiring.
+        LeaseMarginLow = "lease-margin-low",
+        /// A node is near its memory limit, evicts a large share of its entries, or has no room for its share of the
+        /// ring.
+        MemoryShort = "memory-short",
+        /// One key accounts for much of a node's load.
+        HotKey = "hot-key",
+        /// A database behind the cache fails, or does not keep up.
+        DatabaseBehind = "database-behind",
+        /// A node is overloaded or has repeated errors.
+        NodeDegraded = "node-degraded",
+        /// Persistence is failing: a node cannot write to its data directory.
+        KeepFailing = "keep-failing",
+        /// A node keeps failing soon after it starts. The coordinator raises this alert, and the detail names the node.
+        CrashLoop = "crash-loop",
+        /// The nodes have different lease durations. The coordinator raises this alert.
+        LeasesDiffer = "leases-differ",
+        /// A node could not use files in its data directory, and has moved them aside.
+        UnusedFiles = "unused-files",
+        /// A node cannot write its events to the journal.
+        JournalFailing = "journal-failing",
+        /// A node is connected to NATS, but requests do not reach it or its responses are lost.
+        SelfProbeFailing = "self-probe-failing",
+        /// The service's `restore`, `on_own` or `snapshot` fails on a node.
+        HookFailing = "hook-failing",
+        /// A node gives up its partitions because its service, such as a sidecar's worker, is down.
+        ServiceDown = "service-down",
+        /// A partition of a consumed stream has too many messages that are not yet handled.
+        ConsumerLag = "consumer-lag",
+        /// A key, a partition or a node makes no progress in a consumed stream.
+        ConsumerStalled = "consumer-stalled",
+        /// The state that stateful workers keep in a partition is near its quota.
+        StateQuota = "state-quota",
+        /// Timers or sends of stateful workers keep failing or waiting, or their messages cannot be published.
+        StateStalled = "state-stalled",
+        /// A consumed stream has removed messages before they were handled.
+        ConsumerMissed = "consumer-missed",
+        /// A node cannot reload its file of HTTP tokens, and still accepts the previous tokens.
+        TokensInvalid = "tokens-invalid",
+        /// Sidecars differ in the statuses and headers that they pass between callers and workers.
+        SettingsDiffer = "settings-differ",
+        /// A node is connected to NATS, but cannot exchange messages with another node or with the ring's bucket.
+        NetworkFault = "network-fault",
+        /// A node has recently left a NATS server because of a fault of that server or its routes.
+        ServerAvoided = "server-avoided",
+        /// A node has too little memory to keep callers' request IDs for 60 s, so a late retry is executed again.
+        RequestIdsDropped = "request-ids-dropped",
+    }
 }
 
 impl AlertKind {
-    /// All alert kinds.
-    pub const ALL: &[Self] = &[
-        Self::ClusterUnhealthy,
-        Self::SplitBrainRisk,
-        Self::UnderReplicated,
-        Self::MoveStuck,
-        Self::LeaseMarginLow,
-        Self::MemoryShort,
-        Self::HotKey,
-        Self::DatabaseBehind,
-        Self::NodeDegraded,
-        Self::KeepFailing,
-        Self::CrashLoop,
-        Self::LeasesDiffer,
-        Self::UnusedFiles,
-        Self::JournalFailing,
-        Self::SelfProbeFailing,
-        Self::HookFailing,
-        Self::ServiceDown,
-        Self::ConsumerLag,
-        Self::ConsumerStalled,
-        Self::StateQuota,
-        Self::StateStalled,
-        Self::ConsumerMissed,
-        Self::TokensInvalid,
-        Self::SettingsDiffer,
-        Self::NetworkFault,
-        Self::ServerAvoided,
-        Self::RequestIdsDropped,
-    ];
-
-    /// The name used in JSON, logs and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::ClusterUnhealthy => "cluster-unhealthy",
-            Self::SplitBrainRisk => "split-brain-risk",
-            Self::UnderReplicated => "under-replicated",
-            Self::MoveStuck => "move-stuck",
-            Self::LeaseMarginLow => "lease-margin-low",
-            Self::MemoryShort => "memory-short",
-            Self::HotKey => "hot-key",
-            Self::DatabaseBehind => "database-behind",
-            Self::NodeDegraded => "node-degraded",
-            Self::KeepFailing => "keep-failing",
-            Self::CrashLoop => "crash-loop",
-            Self::LeasesDiffer => "leases-differ",
-            Self::UnusedFiles => "unused-files",
-            Self::JournalFailing => "journal-failing",
-            Self::SelfProbeFailing => "self-probe-failing",
-            Self::HookFailing => "hook-failing",
-            Self::ServiceDown => "service-down",
-            Self::ConsumerLag => "consumer-lag",
-            Self::ConsumerStalled => "consumer-stalled",
-            Self::StateQuota => "state-quota",
-            Self::StateStalled => "state-stalled",
-            Self::ConsumerMissed => "consumer-missed",
-            Self::TokensInvalid => "tokens-invalid",
-            Self::SettingsDiffer => "settings-differ",
-            Self::NetworkFault => "network-fault",
-            Self::ServerAvoided => "server-avoided",
-            Self::RequestIdsDropped => "request-ids-dropped",
-        }
-    }
-
     /// Whether the alert concerns the whole ring, in which case every node raises it.
     #[doc(hidden)]
     pub const fn is_about_ring(self) -> bool {

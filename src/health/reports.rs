@@ -43,15 +43,8 @@ pub struct NodeLoad {
 
 impl NodeLoad {
     pub(crate) fn new(node: NodeName, usage: Usage, degraded: Option<String>) -> Self {
-        Self {
-            node,
-            cpu: usage.cpu,
-            memory: usage.memory,
-            utilisation: usage.utilisation(),
-            degraded,
-            consumer: None,
-            cache: None,
-        }
+        let Usage { cpu, memory } = usage;
+        Self { node, cpu, memory, utilisation: usage.utilisation(), degraded, consumer: None, cache: None }
     }
 }
 
@@ -154,7 +147,7 @@ impl HealthBoard {
             Some((node.clone(), activity.entry_bytes, activity.cache?.capacity_bytes))
         };
 
-        self.reports.read().unwrap_or_else(PoisonError::into_inner).iter().filter_map(size).collect()
+        self.reports().iter().filter_map(size).collect()
     }
 
     pub(crate) fn token_file_error(&self) -> MutexGuard<'_, Option<String>> {

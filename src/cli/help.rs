@@ -6,6 +6,7 @@ use anstyle::Style;
 use clap::{Arg, Command};
 
 use super::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, PERSISTENCE, RING, STREAM};
+use super::common::output::wrap;
 
 /// Heading for flags that do not specify one.
 const GENERAL: &str = "Options";
@@ -185,22 +186,6 @@ fn tables(groups: Vec<(String, Vec<Row>)>) -> Vec<String> {
     };
 
     groups.into_iter().filter(|(_, rows)| !rows.is_empty()).map(table).collect()
-}
-
-/// Breaks `text` at spaces into lines of at most `width` characters. A label such as `[env:` stays with its value.
-fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    let mut words = text.split_whitespace();
-    while let Some(word) = words.next() {
-        let value = if word.starts_with('[') && word.ends_with(':') { words.next() } else { None };
-        let word = value.map_or_else(|| word.to_owned(), |value| format!("{word} {value}"));
-        match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => *line += &format!(" {word}"),
-            _ => lines.push(word),
-        }
-    }
-
-    lines
 }
 
 /// Fits the text that follows the flags (`after_help`) into `WIDTH`, and styles its headings. Lines that already fit

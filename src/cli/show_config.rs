@@ -10,7 +10,7 @@ use serde_json::json;
 use super::common::setting_flags::setting_flags;
 use super::serve::{self, ServeArgs, stores};
 use super::sidecar::SidecarConfig;
-use crate::cli::common::exit::{CliError, Code};
+use crate::cli::common::exit::CliError;
 use crate::cli::common::output::{CommandResult, Output, Stop, Table, one_line};
 use crate::cli::common::{login, runtime};
 use crate::config::{
@@ -18,7 +18,6 @@ use crate::config::{
     variable_name, with_context,
 };
 use crate::host::{redact, text_file};
-use crate::http::TlsFiles;
 use crate::node::StartError;
 
 /// Shown in place of a secret.
@@ -134,14 +133,7 @@ fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>
     let options = login::connect_options(&config.nats, config.wait)?;
     runtime::block_on(async { Ok::<_, CliError>(options.check().await?) })?;
 
-    if let Some((certificate, key)) = extended.http_tls.clone() {
-        TlsFiles::open(certificate, key).map_err(|reason| {
-            CliError::new(
-                Code::Usage,
-                format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"),
-            )
-        })?;
-    }
+    serve::http_tls(extended)?;
 
     if let Some(folder) = &config.keep {
         check_creatable(folder).map_err(|error| StartError::data_dir(folder, &error))?;

@@ -43,29 +43,14 @@ pub enum ConfigError {
     },
 }
 
-/// A missing setting on which another, valid setting depends. [`ConfigError`] is released and exhaustive, so this kind
-/// is stored as the `limit` of [`ConfigError::Invalid`].
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Prerequisite {
-    DataDir,
-    NearCache,
-}
+// A missing setting on which another, valid setting depends. `ConfigError` is released and exhaustive, so this kind is
+// stored as the `limit` of `ConfigError::Invalid`.
+pub(super) const REQUIRES_DATA_DIR: &str = "requires --data-dir";
+pub(super) const REQUIRES_NEAR_CACHE: &str = "requires --near-cache, such as 64MiB";
 
-impl Prerequisite {
-    /// The error for setting `field` without this prerequisite.
-    pub(super) fn missing_for(self, field: &'static str, given: String) -> ConfigError {
-        ConfigError::Invalid { field, given, limit: self.limit().to_owned() }
-    }
-
-    fn limit(self) -> &'static str {
-        match self {
-            Self::DataDir => "requires --data-dir",
-            Self::NearCache => "requires --near-cache, such as 64MiB",
-        }
-    }
-
-    fn from_limit(limit: &str) -> Option<Self> {
-        [Self::DataDir, Self::NearCache].into_iter().find(|prerequisite| prerequisite.limit() == limit)
+impl ConfigError {
+    pub(crate) fn invalid(field: &'static str, given: impl Into<String>, limit: impl Into<String>) -> Self {
+        Self::Invalid { field, given: given.into(), limit: limit.into() }
     }
 }
 
@@ -74,7 +59,7 @@ fn invalid_message(field: &str, given: &str, expected: &str) -> String {
     let renamed = find_setting(field).and_then(|setting| Some((setting.name, setting.old_name?)));
     let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
 
-    if Prerequisite::from_limit(expected).is_some() {
+    if [REQUIRES_DATA_DIR, REQUIRES_NEAR_CACHE].contains(&expected) {
         format!("{name} {expected}")
     } else {
         format!("invalid {name} '{given}': {expected}")

@@ -1,18 +1,17 @@
 //! Node settings that are not in [`Settings`](super::Settings) and [`Config`]. Callers construct those public structs
 //! with literals, so adding fields to them would be a breaking change.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::error::{ConfigError, Prerequisite};
+use super::error::{ConfigError, REQUIRES_DATA_DIR, REQUIRES_NEAR_CACHE};
 use super::layers::ResolvedSettings;
 use super::node::Config;
 use super::parse;
 use super::store::StoreConfig;
 
 /// The extended settings, validated.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct ExtendedConfig {
     /// Snapshot interval, which also enables the write-ahead log. If `None`, replicas are saved only on drain.
     pub(crate) snapshot_interval: Option<Duration>,
@@ -47,23 +46,13 @@ pub(crate) struct ExtendedConfig {
 }
 
 /// Credentials required from HTTP clients.
+/// Not `Debug`, because it holds secrets.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) enum HttpLogin {
     #[default]
     None,
     Token(String),
     UserPassword(String, String),
-}
-
-impl fmt::Debug for HttpLogin {
-    /// Names the kind, never the secret.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::None => "none",
-            Self::Token(_) => "token",
-            Self::UserPassword(..) => "user and password",
-        })
-    }
 }
 
 fn list_items(list: Option<&str>) -> Vec<String> {
@@ -82,14 +71,10 @@ impl ExtendedConfig {
         // `watched` is `--supervise`. Likewise, `config.keep` is `--data-dir`.
         let snapshot_interval = settings.optional("keep-every", parse::snapshot_interval)?;
         if snapshot_interval.is_some() && config.keep.is_none() {
-            return Err(Prerequisite::DataDir.missing_for("keep-every", given));
+            return Err(ConfigError::invalid("keep-every", given, REQUIRES_DATA_DIR));
         }
 
-        let invalid_redacted = |field, limit: &str| {
-            let given = "…".to_owned();
-            let limit = limit.to_owned();
-            Err(ConfigError::Invalid { field, given, limit })
-        };
+        let invalid_redacted = |field, limit| Err(ConfigError::invalid(field, "…", limit));
 
         let is_printable_ascii =
             |text: &str| !text.is_empty() && text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
@@ -123,7 +108,7 @@ impl ExtendedConfig {
         if settings.text("near-cache")?.is_none()
             && let Some(given) = settings.text("max-staleness")?
         {
-            return Err(Prerequisite::NearCache.missing_for("max-staleness", given));
+            return Err(ConfigError::invalid("max-staleness", given, REQUIRES_NEAR_CACHE));
         }
 
         let max_staleness = settings.value("max-staleness", parse::max_staleness)?;

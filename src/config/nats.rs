@@ -101,13 +101,10 @@ impl NatsConfig {
             first: parse::setting("nats-tls-first", settings.nats_tls_first.clone(), parse::boolean)?,
         };
 
-        let inbox_prefix = settings.nats_inbox_prefix.as_deref();
         Ok(Self {
             login: login(&settings)?,
             tls,
-            inbox_prefix: inbox_prefix
-                .map(|text| parse::checked("nats-inbox-prefix", text, parse::inbox_prefix))
-                .transpose()?,
+            inbox_prefix: parse::optional("nats-inbox-prefix", settings.nats_inbox_prefix, parse::inbox_prefix)?,
             servers: parse::setting("nats", settings.nats, parse::servers)?,
         })
     }

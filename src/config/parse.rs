@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::ops::RangeInclusive;
+use std::ops::{RangeBounds, RangeInclusive};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -197,21 +197,17 @@ pub(super) fn weight(text: &str) -> Parsed<u32> {
 
 pub(super) fn lease(text: &str) -> Parsed<Duration> {
     let expected = format!("expected {:?} to {:?}, such as 3s or 1500ms", LEASE.start(), LEASE.end());
-    duration(text, expected, |lease| LEASE.contains(lease))
+    duration(text, expected, LEASE)
 }
 
 pub(super) fn wait(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 0s to 24h, such as 30s or 500ms".to_owned(), |wait| *wait <= WAIT_MAX)
+    duration(text, "expected 0s to 24h, such as 30s or 500ms", ..=WAIT_MAX)
 }
 
-pub(crate) fn duration(
-    text: &str,
-    expected: impl Display,
-    is_valid: impl FnOnce(&Duration) -> bool,
-) -> Parsed<Duration> {
+pub(crate) fn duration(text: &str, expected: impl Display, range: impl RangeBounds<Duration>) -> Parsed<Duration> {
     match crate::types::parse_duration(text) {
         Err(_) if text.parse::<f64>().is_ok_and(f64::is_finite) => Err(format!("the unit is missing; {expected}")),
-        parsed => parsed.ok().filter(is_valid).ok_or_else(|| expected.to_string()),
+        parsed => parsed.ok().filter(|duration| range.contains(duration)).ok_or_else(|| expected.to_string()),
     }
 }
 
@@ -250,15 +246,15 @@ pub(super) fn copy_rate(text: &str) -> Parsed<u64> {
 }
 
 pub(super) fn return_delay(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 0s (off) to 1h, such as 30s or 2m".to_owned(), |delay| *delay <= RETURN_DELAY_MAX)
+    duration(text, "expected 0s (off) to 1h, such as 30s or 2m", ..=RETURN_DELAY_MAX)
 }
 
 pub(super) fn snapshot_interval(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 10s to 1h, such as 60s".to_owned(), |interval| SNAPSHOT_INTERVAL.contains(interval))
+    duration(text, "expected 10s to 1h, such as 60s", SNAPSHOT_INTERVAL)
 }
 
 pub(super) fn drain_delay(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 0s to 5m, such as 5s".to_owned(), |delay| *delay <= DRAIN_DELAY_MAX)
+    duration(text, "expected 0s to 5m, such as 5s", ..=DRAIN_DELAY_MAX)
 }
 
 pub(super) fn degraded_above(text: &str) -> Parsed<Option<u8>> {
@@ -289,9 +285,7 @@ pub(super) fn otlp(text: &str) -> Parsed<String> {
 }
 
 pub(super) fn journal(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 1m to 3650d, such as 7d".to_owned(), |retention| {
-        (Duration::from_secs(60)..=LONG_DURATION_MAX).contains(retention)
-    })
+    duration(text, "expected 1m to 3650d, such as 7d", Duration::from_secs(60)..=LONG_DURATION_MAX)
 }
 
 pub(crate) fn near_cache(text: &str) -> Parsed<u64> {
@@ -302,28 +296,25 @@ pub(crate) fn near_cache(text: &str) -> Parsed<u64> {
 }
 
 pub(super) fn max_staleness(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 100ms to 1m, such as 1s".to_owned(), |staleness| MAX_STALENESS.contains(staleness))
+    duration(text, "expected 100ms to 1m, such as 1s", MAX_STALENESS)
 }
 
 /// Parses the TTL of entries loaded from a backing store.
 pub(super) fn store_ttl(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 1s to 3650d, such as 10m".to_owned(), |ttl| {
-        (Duration::from_secs(1)..=LONG_DURATION_MAX).contains(ttl)
-    })
+    duration(text, "expected 1s to 3650d, such as 10m", Duration::from_secs(1)..=LONG_DURATION_MAX)
 }
 
 /// Parses a store's `stale-while-revalidate`, `stale-if-error` or `missing-for`.
 pub(super) fn store_span(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 0s to 3650d, such as 30s".to_owned(), |span| *span <= LONG_DURATION_MAX)
+    duration(text, "expected 0s to 3650d, such as 30s", ..=LONG_DURATION_MAX)
 }
 
 pub(super) fn write_delay(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 0s to 1m, such as 200ms".to_owned(), |delay| *delay <= Duration::from_secs(60))
+    duration(text, "expected 0s to 1m, such as 200ms", ..=Duration::from_secs(60))
 }
 
 pub(super) fn store_timeout(text: &str) -> Parsed<Duration> {
-    let range = Duration::from_millis(10)..=Duration::from_secs(60);
-    duration(text, "expected 10ms to 1m, such as 3s".to_owned(), |timeout| range.contains(timeout))
+    duration(text, "expected 10ms to 1m, such as 3s", Duration::from_millis(10)..=Duration::from_secs(60))
 }
 
 pub(super) fn store_connections(text: &str) -> Parsed<usize> {

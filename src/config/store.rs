@@ -2,7 +2,6 @@
 //! prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -30,6 +29,7 @@ const DEFAULTS: [(&str, &str); 9] = [
 ];
 
 /// One store's unvalidated settings, by key.
+/// Not `Debug`, because the URL may contain a password.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct StoreSettings(BTreeMap<String, String>);
 
@@ -54,6 +54,7 @@ pub(crate) enum Lookup {
 }
 
 /// One store's validated settings.
+/// Not `Debug`, because the URL may contain a password.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct StoreConfig {
     /// May contain a password.
@@ -77,21 +78,6 @@ pub(crate) struct StoreConfig {
     pub(crate) mode: StoreMode,
     /// PostgreSQL notification channel on which the database announces changed keys.
     pub(crate) notify: Option<String>,
-}
-
-impl fmt::Debug for StoreSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoreSettings").field("prefix", &self.value("prefix")).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for StoreConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoreConfig")
-            .field("prefix", &self.prefix)
-            .field("lookup", &self.lookup)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Validates the stores, expanding variables from this process's environment. Prefixes must be unique.
@@ -154,11 +140,7 @@ impl StoreSettings {
     /// # Errors
     /// Returns [`ConfigError::Invalid`] for the first invalid setting.
     fn check(self, variable: impl Fn(&str) -> Option<String>) -> Result<StoreConfig, ConfigError> {
-        let invalid = |field, given: &str, limit: &str| ConfigError::Invalid {
-            field,
-            given: parse::quoted(given),
-            limit: limit.to_owned(),
-        };
+        let invalid = |field, given: &str, limit: &str| ConfigError::invalid(field, parse::quoted(given), limit);
 
         let given = |name| self.get(name).map(str::to_owned);
         let url = self.value("url");
@@ -216,11 +198,7 @@ impl StoreSettings {
 /// Expands each `${NAME}` from the environment. The value is percent-encoded unless it is the whole URL or part of an
 /// `sqlite:` URL.
 fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, ConfigError> {
-    let invalid = |given: &str, limit: &str| ConfigError::Invalid {
-        field: "store.url",
-        given: given.to_owned(),
-        limit: limit.to_owned(),
-    };
+    let invalid = |given: &str, limit: &str| ConfigError::invalid("store.url", given, limit);
 
     let mut out = String::new();
     let mut rest = url.trim();

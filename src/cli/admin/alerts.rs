@@ -26,7 +26,7 @@ pub(in crate::cli) struct AlertsArgs {
     client: ClientArgs,
 }
 
-async fn health(client: &ClientArgs) -> Result<Health, CliError> {
+pub(super) async fn health(client: &ClientArgs) -> Result<Health, CliError> {
     let response = client.request("alerts", String::new()).await?;
     serde_json::from_str(response.get()).map_err(|error| CliError::internal("cannot parse the response", error))
 }

@@ -28,8 +28,7 @@ impl ChangeArgs {
     pub(super) async fn show(&self, admin: &Admin, document: &serde_json::Value, text: &str) -> CommandResult {
         self.wait_if_asked(admin).await?;
 
-        let mut output = self.client.output();
-        if output.json { output.document(document) } else { output.line(text) }
+        self.client.output().document_or_line(document, text)
     }
 
     /// Prints the result of a change, naming the ring. With `--wait`, first waits until the ring has settled.

@@ -37,7 +37,7 @@ struct EndedReport {
 }
 
 pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
-    let life_file = args.client.settings.optional("life-file", parse::file).map_err(CliError::from)?;
+    let life_file = args.client.settings.optional("life-file", parse::file)?;
     let life_file = life_file.ok_or_else(|| CliError::new(Code::Usage, "no life file is set: add --life-file FILE"))?;
 
     let path = life_file.display();
@@ -46,11 +46,8 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
     // A node that failed to start leaves no file.
     let incarnation = if life_file.exists() {
         let Some(mut file) = IncarnationFile::open_if_exited(&life_file)? else {
-            return Err(CliError::new(
-                Code::NotSafe,
-                format!("the node that wrote '{path}' is still running; nothing was changed"),
-            )
-            .into());
+            let message = format!("the node that wrote '{path}' is still running; nothing was changed");
+            return Err(CliError::new(Code::NotSafe, message).into());
         };
 
         file.read().map_err(read_error)?
@@ -59,7 +56,7 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
     };
     let ring = incarnation.as_ref().map_or(&args.client.platform, |incarnation| &incarnation.ring).clone();
     if let Some(incarnation) = incarnation {
-        let store = NatsStore::find(&args.client.connect().await?, &incarnation.ring).await.map_err(CliError::from)?;
+        let store = NatsStore::find(&args.client.connect().await?, &incarnation.ring).await?;
         if let Some(store) = store {
             let mut maybe_applied = false;
             let revoked = revoke_lease(&store, &incarnation.node, args.client.timeout(), &mut maybe_applied).await;

@@ -175,19 +175,18 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output:
             return Err(CliError::internal("cannot follow the drain", "progress updates stopped").into());
         };
 
-        if output.json {
-            output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?;
-        } else {
-            match &step {
-                DrainStep::Acknowledged { partitions, .. } => progress.update(*partitions, *partitions),
-                DrainStep::Progress { left, of } => progress.update(*left, *of),
-                DrainStep::Left { .. } => {
-                    output.line(&format!("{node} has left after {} (ring '{ring}')", format_elapsed(elapsed)))?;
-                }
-            }
-
-            if !matches!(step, DrainStep::Left { .. }) {
+        match step {
+            _ if output.json => output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?,
+            DrainStep::Acknowledged { partitions, .. } => {
+                progress = DrainProgressLine { node, remaining: partitions, total: partitions };
                 output.progress(&progress.text(elapsed))?;
+            }
+            DrainStep::Progress { left, of } => {
+                progress = DrainProgressLine { node, remaining: left, total: of };
+                output.progress(&progress.text(elapsed))?;
+            }
+            DrainStep::Left { .. } => {
+                output.line(&format!("{node} has left after {} (ring '{ring}')", format_elapsed(elapsed)))?;
             }
         }
 
@@ -206,11 +205,6 @@ struct DrainProgressLine<'a> {
 }
 
 impl DrainProgressLine<'_> {
-    fn update(&mut self, remaining: usize, total: usize) {
-        self.remaining = remaining;
-        self.total = total;
-    }
-
     fn text(&self, elapsed: Duration) -> String {
         let Self { node, remaining, total } = self;
         format!("draining {node}: {remaining} of {total} partitions left, {}", format_elapsed(elapsed))

@@ -428,7 +428,7 @@ fn state_style(state: NodeState) -> Style {
 }
 
 pub(in crate::cli) async fn ring(args: RingArgs) -> CommandResult {
-    let overview = args.overview.client.admin().await?.overview(args.overview.observe).await.map_err(CliError::from)?;
+    let overview = args.overview.client.admin().await?.overview(args.overview.observe).await?;
     let mut output = args.overview.client.output();
     match (output.json, args.partitions) {
         (true, _) => output.document(&overview),
@@ -511,13 +511,8 @@ fn write_moves(moves: &[PartitionMove], output: &mut Output) -> CommandResult {
         output.line("")?;
     }
 
-    for partition_move in moves.iter().take(LISTED_MAX) {
-        output.line(&format!(
-            "{:>6}  {} -> {}",
-            partition_move.partition.get(),
-            name(&partition_move.from),
-            name(&partition_move.to)
-        ))?;
+    for PartitionMove { partition, from, to } in moves.iter().take(LISTED_MAX) {
+        output.line(&format!("{:>6}  {} -> {}", partition.get(), name(from), name(to)))?;
     }
 
     match moves.len().saturating_sub(LISTED_MAX) {

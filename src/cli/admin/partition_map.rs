@@ -95,15 +95,10 @@ mod tests {
     #[test]
     fn colour_is_used_on_request_and_never_with_json() {
         let cell = "\u{1b}[30m\u{1b}[42mA \u{1b}[0m";
-        assert!(
-            rows(&[Some(0)], &CapturedOutput::default().output(OutputMode { colour: true, ..OutputMode::default() }))
-                [0]
-            .contains(cell)
-        );
-        assert_eq!(
-            rows(&[Some(0)], &CapturedOutput::default().output(OutputMode { json: true, colour: true, redraw: false })),
-            ["     0  A"]
-        );
+        let coloured = |json| CapturedOutput::default().output(OutputMode { json, colour: true, redraw: false });
+
+        assert!(rows(&[Some(0)], &coloured(false))[0].contains(cell));
+        assert_eq!(rows(&[Some(0)], &coloured(true)), ["     0  A"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::partition_map;
-use crate::admin::{NodeProjection, Preview};
+use crate::admin::{NodeProjection, PartitionMove, Preview};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::types::{NodeName, describe_bytes};
@@ -116,11 +116,8 @@ fn write_preview(preview: &Preview, output: &mut Output) -> CommandResult {
 
     let mut by_route: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
-    for partition_move in &preview.moves {
-        by_route
-            .entry((name(&partition_move.from), name(&partition_move.to)))
-            .or_default()
-            .push(partition_move.partition.to_string());
+    for PartitionMove { partition, from, to } in &preview.moves {
+        by_route.entry((name(from), name(to))).or_default().push(partition.to_string());
     }
 
     let mut table = Table::titled(&["from", "to", "count", "partitions"]);
@@ -150,7 +147,7 @@ fn write_preview(preview: &Preview, output: &mut Output) -> CommandResult {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::admin::{NodeShare, PartitionMove};
+    use crate::admin::NodeShare;
     use crate::cli::common::output::tests::CapturedOutput;
     use crate::types::PartitionId;
 

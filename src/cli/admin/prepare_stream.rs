@@ -4,7 +4,6 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::CliError;
 use crate::cli::common::output::CommandResult;
 use crate::cli::common::setting_flags::described_flags;
 use crate::config::parse;
@@ -40,14 +39,14 @@ pub(in crate::cli) struct PrepareStreamArgs {
 }
 
 pub(in crate::cli) async fn run(args: PrepareStreamArgs) -> CommandResult {
-    let partitions = args.client.settings.optional("partitions", parse::partitions).map_err(CliError::from)?;
+    let partitions = args.client.settings.optional("partitions", parse::partitions)?;
 
     let setup = args.subject.into_iter().fold(StreamSetup::new(args.stream), StreamSetup::subject);
     let setup = partitions.into_iter().fold(setup, StreamSetup::partitions);
     let setup = args.into.into_iter().fold(setup, StreamSetup::into_mirror);
-    let plan = setup.plan(&args.client.connect().await?).await.map_err(CliError::from)?;
+    let plan = setup.plan(&args.client.connect().await?).await?;
     if !args.dry_run {
-        plan.apply().await.map_err(CliError::from)?;
+        plan.apply().await?;
     }
     let mut output = args.client.output();
     let stream = plan.stream();

@@ -36,9 +36,9 @@ pub(in crate::cli) async fn ready(args: ReadyArgs) -> CommandResult {
         sources.file = None;
     }
 
-    let settings = sources.resolve().map_err(CliError::from)?;
+    let settings = sources.resolve()?;
 
-    let mut address = settings.value("http", parse::http_address).map_err(CliError::from)?;
+    let mut address = settings.value("http", parse::http_address)?;
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),

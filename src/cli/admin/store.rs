@@ -369,13 +369,10 @@ async fn warm_batch(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Re
 fn report_warm_stats(output: &mut Output, stats: &WarmStats, elapsed: Duration) -> CommandResult {
     let WarmStats { requested, found, failed, first_error } = stats;
 
-    if output.json {
-        output.document(
-            &json!({ "found": found, "keys": requested, "failed": failed, "seconds": elapsed.as_secs_f64() }),
-        )?;
-    } else {
-        output.line(&format!("{found} of {requested} keys are in the cache, after {:.1} s", elapsed.as_secs_f64()))?;
-    }
+    let seconds = elapsed.as_secs_f64();
+    let document = json!({ "found": found, "keys": requested, "failed": failed, "seconds": seconds });
+    output
+        .document_or_line(&document, &format!("{found} of {requested} keys are in the cache, after {seconds:.1} s"))?;
 
     match first_error {
         Some(error) => {

@@ -16,6 +16,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
 use crate::cli::common::signals::Signals;
 use crate::cli::data::input::warn_if_pattern;
+use crate::journal::timestamp;
 use crate::types::NodeName;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
@@ -103,7 +104,7 @@ async fn follow_entries(
 ) -> CommandResult {
     let mut printed = 0;
     while let Some(event) = watch.next().await {
-        let at = timestamp(OffsetDateTime::now_utc());
+        let at = timestamp(OffsetDateTime::now_utc().into());
         let (name, change) = match event {
             EntryEvent::Changed(change) if filter.covers(&change) => (change.event.clone(), Some(change)),
             EntryEvent::Changed(_) => continue,
@@ -155,14 +156,11 @@ fn describe_change(change: &EntryChange) -> String {
 async fn follow_ring(mut events: RingEvents, count: Option<u64>, output: &mut Output) -> CommandResult {
     let mut printed = 0;
     while let Some(event) = events.next().await {
-        let at = timestamp(OffsetDateTime::now_utc());
+        let at = timestamp(OffsetDateTime::now_utc().into());
 
-        if output.json {
-            output.document(&TimestampedEvent { at: &at, event: &event })?;
-        } else {
-            let (style, text) = describe_event(&event);
-            output.line(&format!("{at}  {}", output.paint(style, &text)))?;
-        }
+        let (style, text) = describe_event(&event);
+        let line = format!("{at}  {}", output.paint(style, &text));
+        output.document_or_line(&TimestampedEvent { at: &at, event: &event }, &line)?;
 
         printed += u64::from(!matches!(event, RingEvent::Watching { .. }));
 
@@ -173,11 +171,6 @@ async fn follow_ring(mut events: RingEvents, count: Option<u64>, output: &mut Ou
 
     let message = "the ring's bucket was reset or the NATS connection was closed: run watch again";
     Err(CliError::new(Code::Nats, message).into())
-}
-
-/// RFC 3339 in UTC, always to the millisecond, so that columns line up.
-fn timestamp(at: OffsetDateTime) -> String {
-    crate::journal::timestamp(at.into())
 }
 
 /// Formats an event as one human-readable line.
@@ -268,7 +261,7 @@ mod tests {
         let types: Vec<&str> = lines.iter().map(|line| line["type"].as_str().unwrap()).collect();
         assert_eq!(types, ["watching", "member_draining", "member_left"]);
         assert_eq!(lines[0]["at"].as_str().unwrap().len(), "2026-01-02T03:04:05.670Z".len());
-        assert_eq!(timestamp(OffsetDateTime::UNIX_EPOCH), "1970-01-01T00:00:00.000Z");
+        assert_eq!(timestamp(OffsetDateTime::UNIX_EPOCH.into()), "1970-01-01T00:00:00.000Z");
     }
 
     #[tokio::test]

@@ -68,10 +68,8 @@ pub(in crate::cli) async fn run(args: ExportArgs) -> CommandResult {
         warn_if_pattern(args.prefix.as_deref(), None);
     }
 
-    match output.json {
-        true => output.document(&json!({ "exported": records })),
-        false => output.line(&format!("exported {records} records from ring '{}'", args.client.platform)),
-    }
+    let text = format!("exported {records} records from ring '{}'", args.client.platform);
+    output.document_or_line(&json!({ "exported": records }), &text)
 }
 
 async fn export(

@@ -121,17 +121,11 @@ fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
         warn_if_pattern(args.prefix.as_deref(), None);
     }
 
-    let mut output = args.client.output();
-    if output.json {
-        return output.document(report);
-    }
-
     let imported = report.imported.get();
-    output.line(&format!(
-        "imported {imported} records into ring '{}'; {}",
-        args.client.platform,
-        report.describe_skipped()
-    ))
+    let ring = &args.client.platform;
+    let text = format!("imported {imported} records into ring '{ring}'; {}", report.describe_skipped());
+
+    args.client.output().document_or_line(report, &text)
 }
 
 async fn import<T: Target>(

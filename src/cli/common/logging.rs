@@ -111,14 +111,11 @@ where
     let directives = directives.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), normalise_levels);
     let nats_client_filter = if QUIETER_LEVELS.contains(&directives.trim()) { &directives } else { NATS_CLIENT_FILTER };
 
-    let filter = EnvFilter::try_new(format!("{CONNECT_ATTEMPTS_FILTER},{nats_client_filter},{directives}")).map_err(
-        |error| {
-            CliError::new(
-                Code::Usage,
-                format!("invalid {FILTER_VARIABLE} ({error}): expected a filter such as info or nats_ring=debug"),
-            )
-        },
-    )?;
+    let filter = EnvFilter::try_new(format!("{CONNECT_ATTEMPTS_FILTER},{nats_client_filter},{directives}"));
+    let filter = filter.map_err(|error| {
+        let message = format!("invalid {FILTER_VARIABLE} ({error}): expected a filter such as info or nats_ring=debug");
+        CliError::new(Code::Usage, message)
+    })?;
 
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(colour);

@@ -9,7 +9,6 @@ use clap::ColorChoice;
 use serde::Serialize;
 
 use super::exit::CliError;
-use crate::admin::AdminError;
 
 /// Erases the terminal's current line.
 const ERASE_LINE: &str = "\r\x1b[2K";
@@ -22,14 +21,8 @@ pub(in crate::cli) enum Stop {
     PipeClosed,
 }
 
-impl From<CliError> for Stop {
-    fn from(failure: CliError) -> Self {
-        Self::Failed(failure)
-    }
-}
-
-impl From<AdminError> for Stop {
-    fn from(error: AdminError) -> Self {
+impl<E: Into<CliError>> From<E> for Stop {
+    fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
 }
@@ -78,6 +71,22 @@ pub(in crate::cli) fn one_line(text: &str) -> String {
     let escape = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
 
     text.chars().map(escape).collect()
+}
+
+/// Breaks `text` at spaces into lines of at most `width` characters. A label such as `[env:` stays with its value.
+pub(in crate::cli) fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    let mut words = text.split_whitespace();
+    while let Some(word) = words.next() {
+        let value = if word.starts_with('[') && word.ends_with(':') { words.next() } else { None };
+        let word = value.map_or_else(|| word.to_owned(), |value| format!("{word} {value}"));
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => *line += &format!(" {word}"),
+            _ => lines.push(word),
+        }
+    }
+
+    lines
 }
 
 /// How an [`Output`] formats what it writes. The default is plain text.
@@ -153,6 +162,11 @@ impl Output {
         self.line(&text)
     }
 
+    /// Writes `document` with `--json`, and otherwise `text`.
+    pub(in crate::cli) fn document_or_line(&mut self, document: &impl Serialize, text: &str) -> CommandResult {
+        if self.json { self.document(document) } else { self.line(text) }
+    }
+
     /// Shows progress by overwriting the previous progress line, or on a new line if the output is not a terminal.
     pub(in crate::cli) fn progress(&mut self, text: &str) -> CommandResult {
         if !self.redraw {
@@ -180,11 +194,7 @@ impl Output {
 
     /// Prints a table, with two spaces between columns.
     pub(in crate::cli) fn table(&mut self, table: &Table) -> CommandResult {
-        for line in table.lines(self.colour) {
-            self.line(&line)?;
-        }
-
-        Ok(())
+        table.lines(self.colour).iter().try_for_each(|line| self.line(line))
     }
 }
 

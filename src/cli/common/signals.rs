@@ -39,7 +39,7 @@ impl Signals {
             let name = tokio::select! {
                 _ = self.interrupt.recv() => "INT",
                 _ = self.terminate.recv() => "TERM",
-                Some(()) = recv_optional(&mut self.hang_up) => "HUP",
+                Some(()) = async { self.hang_up.as_mut()?.recv().await } => "HUP",
             };
 
             let now = Instant::now();
@@ -48,14 +48,6 @@ impl Signals {
                 return name;
             }
         }
-    }
-}
-
-/// Never completes if there is no handler.
-async fn recv_optional(signal: &mut Option<Signal>) -> Option<()> {
-    match signal {
-        Some(signal) => signal.recv().await,
-        None => std::future::pending().await,
     }
 }
 

@@ -199,13 +199,8 @@ mod tests {
         };
 
         let lines = waiting_lines(&reports);
-        assert!(
-            lines[0]
-                == format!(
-                    "partitions 1 4: all replicas lost (a, b); waiting another 21 s; {}",
-                    reports.waiting[0].waits.hint
-                )
-        );
+        let hint = &reports.waiting[0].waits.hint;
+        assert_eq!(lines[0], format!("partitions 1 4: all replicas lost (a, b); waiting another 21 s; {hint}"));
         assert!(lines[1].starts_with("partitions 2 3: all replicas lost (a, b); waiting until the loss is accepted"));
         assert!(lines[1].contains("nats-ring on-loss accept"), "{lines:?}");
         assert_eq!(lines[2], "and 2 more partitions");

@@ -166,10 +166,7 @@ async fn list(ListArgs { prefix, failing, limit, client }: ListArgs) -> CommandR
         let mut page = page.map_err(call_failure)?;
 
         for summary in &page.keys {
-            match output.json {
-                true => output.document(&state_json::summary(summary))?,
-                false => output.line(&one_line(&summary.key))?,
-            }
+            output.document_or_line(&state_json::summary(summary), &one_line(&summary.key))?;
         }
 
         if page.keys.is_empty() && after.is_none() {
@@ -305,11 +302,8 @@ async fn set(SetStateArgs { target: KeyArgs { key, client }, state }: SetStateAr
 
     connect(&client).await?.set(&key, &state).await.map_err(call_failure)?;
 
-    let mut output = client.output();
-    match output.json {
-        true => output.document(&json!({ "key": key, "set": true })),
-        false => output.line(&format!("set the state of '{}' in ring '{}'", one_line(&key), client.platform)),
-    }
+    let text = format!("set the state of '{}' in ring '{}'", one_line(&key), client.platform);
+    client.output().document_or_line(&json!({ "key": key, "set": true }), &text)
 }
 
 async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArgs) -> CommandResult {
@@ -320,11 +314,8 @@ async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArg
         return Err(not_found(&key, &client).into());
     }
 
-    let mut output = client.output();
-    match output.json {
-        true => output.document(&json!({ "key": key, "deleted": true })),
-        false => output.line(&format!("deleted the state of '{}' in ring '{}'", one_line(&key), client.platform)),
-    }
+    let text = format!("deleted the state of '{}' in ring '{}'", one_line(&key), client.platform);
+    client.output().document_or_line(&json!({ "key": key, "deleted": true }), &text)
 }
 
 async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
@@ -341,11 +332,8 @@ async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
     }
 
     let skipped = send.unwrap_or_else(|| format!("a message of '{key}'"));
-    let mut output = client.output();
-    match output.json {
-        true => output.document(&json!({ "key": key, "skipped": true })),
-        false => output.line(&format!("discarded {} in ring '{}'", one_line(&skipped), client.platform)),
-    }
+    let text = format!("discarded {} in ring '{}'", one_line(&skipped), client.platform);
+    client.output().document_or_line(&json!({ "key": key, "skipped": true }), &text)
 }
 
 async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
@@ -355,15 +343,12 @@ async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
         return Err(CliError::new(Code::NotFound, message).into());
     }
 
-    let mut output = client.output();
-    match output.json {
-        true => output.document(&json!({ "key": key, "skipped": true, "sends": count })),
-        false => output.line(&format!(
-            "discarded {count} sends of '{}' in ring '{}'; more may arrive from their senders",
-            one_line(&key),
-            client.platform
-        )),
-    }
+    let text = format!(
+        "discarded {count} sends of '{}' in ring '{}'; more may arrive from their senders",
+        one_line(&key),
+        client.platform
+    );
+    client.output().document_or_line(&json!({ "key": key, "skipped": true, "sends": count }), &text)
 }
 
 fn not_found(key: &str, client: &ClientArgs) -> CliError {

@@ -109,11 +109,7 @@ pub(super) fn target(args: &DevRingArgs) -> Result<(String, ConnectOptions), Cli
 }
 
 /// Client side: sends one command and prints the response.
-pub(super) async fn send_command(
-    command: &ControlCommand,
-    args: &ControlArgs,
-    out: &mut impl Write,
-) -> Result<(), CliError> {
+pub(super) async fn send_command(command: &ControlCommand, args: &ControlArgs) -> Result<(), CliError> {
     let (ring, options) = target(&args.target)?;
     let servers = options.servers_without_users();
     let unreachable_error = |reason: &str| {
@@ -147,7 +143,7 @@ pub(super) async fn send_command(
 
     let response: Value = serde_json::from_slice(&response.payload)
         .map_err(|error| CliError::internal("cannot parse the response from 'dev'", error))?;
-    print(&response, args.json, out)
+    print(&response, args.json, &mut std::io::stdout())
 }
 
 /// Prints a response. An error response is printed only with `--json`, and always determines the exit code.

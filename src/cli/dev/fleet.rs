@@ -61,11 +61,7 @@ impl FleetError {
 /// All nodes, including those that have exited.
 pub(super) struct Fleet {
     pub(super) members: Vec<DevNode>,
-    zones: usize,
-    /// Lowest HTTP port to assign; 0 lets each node pick a free port.
-    http_from: u16,
-    launch: LaunchConfig,
-    logs: PathBuf,
+    config: FleetConfig,
     http: NodeHttpClient,
     event_sender: mpsc::Sender<NodeEvent>,
     events: mpsc::Receiver<NodeEvent>,
@@ -76,25 +72,15 @@ pub(super) struct Fleet {
 pub(super) struct FleetConfig {
     pub(super) launch: LaunchConfig,
     pub(super) zones: usize,
+    /// Lowest HTTP port to assign; 0 lets each node pick a free port.
     pub(super) http_from: u16,
     pub(super) logs: PathBuf,
 }
 
 impl Fleet {
     pub(super) fn new(config: FleetConfig, cleanup: CleanupProcess) -> Self {
-        let FleetConfig { launch, zones, http_from, logs } = config;
         let (event_sender, events) = mpsc::channel(EVENTS_MAX);
-        Self {
-            members: Vec::new(),
-            zones,
-            http_from,
-            launch,
-            logs,
-            http: NodeHttpClient::new(POLL_TIMEOUT),
-            event_sender,
-            events,
-            cleanup,
-        }
+        Self { members: Vec::new(), config, http: NodeHttpClient::new(POLL_TIMEOUT), event_sender, events, cleanup }
     }
 
     /// Starts a new node. Returns its index and an event line.
@@ -110,7 +96,7 @@ impl Fleet {
             return Err(FleetError::Exists(name));
         }
 
-        let log = self.logs.join(format!("{name}.log"));
+        let log = self.config.logs.join(format!("{name}.log"));
         self.members.push(DevNode::new(name, self.next_zone(), self.next_port(), log));
 
         let index = self.members.len() - 1;
@@ -197,8 +183,14 @@ impl Fleet {
             events: self.event_sender.clone(),
         };
 
-        let process =
-            DevNodeProcess::spawn(&self.launch, &member.zone, member.port, &member.log, self.http.clone(), sender);
+        let process = DevNodeProcess::spawn(
+            &self.config.launch,
+            &member.zone,
+            member.port,
+            &member.log,
+            self.http.clone(),
+            sender,
+        );
         let process =
             process.map_err(|error| FleetError::NotStarted { node: member.name.clone(), reason: error.to_string() })?;
         self.cleanup.register_node(process.pid);
@@ -243,7 +235,7 @@ impl Fleet {
 
     /// Drains all nodes, then kills any that remain after the timeout or once `force_kill` completes. Passes event
     /// lines to `report`.
-    pub(super) async fn shut_down(&mut self, force_kill: impl Future<Output = ()>, mut report: impl FnMut(String)) {
+    pub(super) async fn shut_down(&mut self, force_kill: impl Future, mut report: impl FnMut(String)) {
         for index in 0..self.members.len() {
             self.members[index].restart_pending = false;
             let _ = self.stop(index);
@@ -251,7 +243,7 @@ impl Fleet {
 
         tokio::select! {
             _ = tokio::time::timeout(DRAIN_TIMEOUT, self.wait_until_all_exited(&mut report)) => {}
-            () = force_kill => {}
+            _ = force_kill => {}
         }
 
         for index in 0..self.members.len() {
@@ -278,7 +270,7 @@ impl Fleet {
     /// The first zone with the fewest running nodes.
     fn next_zone(&self) -> String {
         let mut nodes_per_zone: BTreeMap<String, usize> =
-            zone_names(self.zones).map(|zone| (zone, 0)).collect_by_insertion();
+            zone_names(self.config.zones).map(|zone| (zone, 0)).collect_by_insertion();
         for member in self.members.iter().filter(|member| !matches!(member.state, DevNodeState::Exited(_))) {
             *nodes_per_zone.entry(member.zone.clone()).or_default() += 1;
         }
@@ -288,12 +280,12 @@ impl Fleet {
 
     /// The first free port from `http_from` that no node has been assigned, or 0 to let the node pick one.
     fn next_port(&self) -> u16 {
-        if self.http_from == 0 {
+        if self.config.http_from == 0 {
             return 0;
         }
 
         let is_assigned = |port: u16| self.members.iter().any(|member| member.port == port);
-        (self.http_from..u16::MAX).find(|port| !is_assigned(*port) && is_free(*port)).unwrap_or(0)
+        (self.config.http_from..u16::MAX).find(|port| !is_assigned(*port) && is_free(*port)).unwrap_or(0)
     }
 }
 

@@ -104,21 +104,14 @@ fn is_default_url(nats: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn nodes() -> Vec<(&'static str, SocketAddr)> {
-        vec![("node-1", ([127, 0, 0, 1], 8081).into()), ("node-2", ([127, 0, 0, 1], 8082).into())]
+    fn lines_for(ring: &str, nats: &str, program: &str, nats_cli: Option<&str>) -> Vec<String> {
+        let nodes = [("node-1", ([127, 0, 0, 1], 8081).into()), ("node-2", ([127, 0, 0, 1], 8082).into())];
+        lines(&HintContext { ring, nats, program, nats_cli, nodes: &nodes })
     }
 
     #[test]
     fn default_settings_need_no_flags() {
-        let nodes = nodes();
-        let nats = "nats://127.0.0.1:4222";
-        let lines = lines(&HintContext {
-            ring: "cache-platform",
-            nats,
-            program: "nats-ring",
-            nats_cli: Some("nats"),
-            nodes: &nodes,
-        });
+        let lines = lines_for("cache-platform", "nats://127.0.0.1:4222", "nats-ring", Some("nats"));
 
         assert!(lines[1].starts_with("curl 'localhost:8082/get?key=user:1' "), "{lines:#?}");
         assert!(lines[4].starts_with("nats req cache-platform.get "), "{lines:#?}");
@@ -127,10 +120,8 @@ mod tests {
 
     #[test]
     fn non_default_server_and_ring_are_passed_as_flags() {
-        let nodes = nodes();
         let nats = "nats://127.0.0.1:4322";
-        let lines =
-            lines(&HintContext { ring: "r", nats, program: "x/nats-ring", nats_cli: Some("nats"), nodes: &nodes });
+        let lines = lines_for("r", nats, "x/nats-ring", Some("nats"));
         assert!(lines[5].starts_with("nats -s nats://127.0.0.1:4322 micro"), "{lines:#?}");
         assert!(lines[6].starts_with("x/nats-ring dev kill node-1 --nats nats://127.0.0.1:4322 --platform r "));
         assert!(super::lines(&HintContext { ring: "r", nats, program: "", nats_cli: None, nodes: &[] }).is_empty());
@@ -138,9 +129,7 @@ mod tests {
 
     #[test]
     fn only_commands_that_can_run_are_suggested() {
-        let nats = "nats://127.0.0.1:4222";
-        let program = "my build/nats-ring";
-        let lines = lines(&HintContext { ring: "cache-platform", nats, program, nats_cli: None, nodes: &nodes() });
+        let lines = lines_for("cache-platform", "nats://127.0.0.1:4222", "my build/nats-ring", None);
         assert_eq!(lines.len(), 6, "{lines:#?}");
 
         let can_run = |line: &String| line.starts_with("curl ") || line.starts_with("'my build/nats-ring' ");

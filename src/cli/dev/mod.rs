@@ -34,7 +34,7 @@ mod stream;
 mod view;
 mod workspace;
 
-use args::{ControlArgs, DevCommand};
+use args::{ControlArgs, DevCommand, NodeTargetArgs};
 pub(super) use args::{DemoArgs, DevArgs};
 use protocol::{ControlCommand, NodeOperation};
 
@@ -43,6 +43,9 @@ use crate::cli::common::runtime::block_on;
 
 /// Runs `nats-ring dev`, or sends one command to a running instance.
 pub(super) fn dev(args: DevArgs) -> Result<(), CliError> {
+    let on_node =
+        |operation, NodeTargetArgs { node, control }| send_command(&ControlCommand::OnNode(operation, node), &control);
+
     match args.command {
         None => block_on(run::run(args.run)),
         Some(DevCommand::Keeper) => {
@@ -50,27 +53,17 @@ pub(super) fn dev(args: DevArgs) -> Result<(), CliError> {
             Ok(())
         }
         Some(DevCommand::Add { name, control }) => send_command(&ControlCommand::Add(name), &control),
-        Some(DevCommand::Stop(target)) => {
-            send_command(&ControlCommand::OnNode(NodeOperation::Stop, target.node), &target.control)
-        }
-        Some(DevCommand::Kill(target)) => {
-            send_command(&ControlCommand::OnNode(NodeOperation::Kill, target.node), &target.control)
-        }
-        Some(DevCommand::Restart(target)) => {
-            send_command(&ControlCommand::OnNode(NodeOperation::Restart, target.node), &target.control)
-        }
-        Some(DevCommand::Freeze(target)) => {
-            send_command(&ControlCommand::OnNode(NodeOperation::Freeze, target.node), &target.control)
-        }
-        Some(DevCommand::Thaw(target)) => {
-            send_command(&ControlCommand::OnNode(NodeOperation::Thaw, target.node), &target.control)
-        }
+        Some(DevCommand::Stop(target)) => on_node(NodeOperation::Stop, target),
+        Some(DevCommand::Kill(target)) => on_node(NodeOperation::Kill, target),
+        Some(DevCommand::Restart(target)) => on_node(NodeOperation::Restart, target),
+        Some(DevCommand::Freeze(target)) => on_node(NodeOperation::Freeze, target),
+        Some(DevCommand::Thaw(target)) => on_node(NodeOperation::Thaw, target),
         Some(DevCommand::Status(control)) => send_command(&ControlCommand::Status, &control),
     }
 }
 
 fn send_command(command: &ControlCommand, control: &ControlArgs) -> Result<(), CliError> {
-    block_on(control::send_command(command, control, &mut std::io::stdout()))
+    block_on(control::send_command(command, control))
 }
 
 /// `nats-ring demo`.

@@ -17,9 +17,10 @@ use crate::types::Time;
 const UNRESPONSIVE_AFTER_FAILURES: u32 = 2;
 
 /// A node's state, as displayed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum DevNodeState {
     /// The process is running but has not yet been ready.
+    #[default]
     Starting,
     /// The node responds but cannot serve, for the given reason.
     NotReady(String),
@@ -56,6 +57,7 @@ impl DevNodeState {
 }
 
 /// One node, across restarts of its process.
+#[derive(Default)]
 pub(super) struct DevNode {
     pub(super) name: String,
     pub(super) zone: String,
@@ -83,24 +85,7 @@ pub(super) struct DevNode {
 
 impl DevNode {
     pub(super) fn new(name: String, zone: String, port: u16, log: PathBuf) -> Self {
-        Self {
-            name,
-            zone,
-            port,
-            log,
-            incarnation: 0,
-            process: None,
-            state: DevNodeState::Starting,
-            address: None,
-            polled: None,
-            requests_per_second: 0.0,
-            failed: false,
-            restart_pending: false,
-            started: Time::ZERO,
-            last_poll: Time::ZERO,
-            consecutive_poll_failures: 0,
-            stop_requested: false,
-        }
+        Self { name, zone, port, log, ..Self::default() }
     }
 
     /// Resets the state for a newly started process. Returns an event line.

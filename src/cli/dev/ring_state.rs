@@ -9,8 +9,8 @@ use std::time::Duration;
 use super::poll::{PolledPartition, PolledStatus};
 use crate::admin::NodeReports;
 use crate::cli::common::status_text::format_elapsed;
-use crate::rpc::status::{CatchUpProgress, LISTED_MAX, LearnerStatus, PartitionLearner, Suspended, WaitingPartition};
-use crate::types::{NodeName, PartitionId, Time};
+use crate::rpc::status::{CatchUpProgress, LISTED_MAX, PartitionLearner, Suspended, WaitingPartition};
+use crate::types::{PartitionId, Time};
 
 /// Maximum number of events retained for display.
 const EVENTS_MAX: usize = 200;
@@ -136,12 +136,7 @@ fn merge(statuses: &PolledStatuses<'_>) -> Vec<PartitionCell> {
         })
     };
 
-    (0..count)
-        .map(|index| {
-            newest_view(index)
-                .map_or_else(PartitionCell::default, |(_, polled_partition)| cell(polled_partition, statuses))
-        })
-        .collect()
+    (0..count).map(|index| newest_view(index).map(|(_, view)| cell(view, statuses)).unwrap_or_default()).collect()
 }
 
 fn available_statuses<'a>(statuses: &PolledStatuses<'a>) -> impl Iterator<Item = (&'a str, &'a PolledStatus)> {
@@ -170,23 +165,17 @@ fn serves_while_suspended(suspended: Option<Suspended>) -> bool {
 
 /// Replica syncs in progress, as reported by the owners.
 fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CatchUpProgress {
-    let syncs_of_node = |node: &str, polled: &PolledStatus| {
-        let from = NodeName::new(node).ok();
-        let numbered = polled.partitions.iter().zip(0_u16..);
-        let syncs = numbered.flat_map(|(polled_partition, number)| {
-            let from = from.clone();
-            let partition = PartitionId::new(number);
-            let to_sync = move |learner: &LearnerStatus| {
-                Some(PartitionLearner { partition, from: from.clone()?, learner: learner.clone() })
-            };
-
-            polled_partition.learners.iter().filter_map(to_sync)
+    let syncs_of_node = |(node, polled): (&str, &PolledStatus)| {
+        let numbered = polled.partitions.iter().zip((0..).map(PartitionId::new));
+        let syncs = numbered.flat_map(|(polled_partition, partition)| {
+            let learners = polled_partition.learners.iter().cloned();
+            learners.filter_map(move |learner| Some(PartitionLearner { partition, from: node.parse().ok()?, learner }))
         });
 
         CatchUpProgress::of(syncs, LISTED_MAX)
     };
 
-    CatchUpProgress::merge(available_statuses(statuses).map(|(node, polled)| syncs_of_node(node, polled)), LISTED_MAX)
+    CatchUpProgress::merge(available_statuses(statuses).map(syncs_of_node), LISTED_MAX)
 }
 
 /// Partitions that have lost all replicas and are waiting for one to return, from the node that reports the most.
@@ -238,7 +227,8 @@ fn changes(before: &[PartitionCell], after: &[PartitionCell]) -> Vec<String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::rpc::status::LossWait;
+    use crate::rpc::status::{LearnerStatus, LossWait};
+    use crate::types::NodeName;
 
     fn at(seconds: u64) -> Time {
         Time::from_nanos(seconds * 1_000_000_000)

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use serde_json::Value;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -14,7 +15,7 @@ use super::cleanup::CleanupProcess;
 use super::control::{self, ControlRequest, ControlServer};
 use super::fleet::{Fleet, FleetConfig, FleetError};
 use super::hints;
-use super::nats_server::{PrivateServer, is_free};
+use super::nats_server::{self, PrivateServer, is_free};
 use super::node::{DevNode, DevNodeState};
 use super::pending::{CompleteWhen, PendingCommand};
 use super::process::{LaunchConfig, NodeEvent};
@@ -22,10 +23,10 @@ use super::protocol::{self, ControlCommand, NodeOperation};
 use super::ring_state::{MergedRingState, PolledStatuses};
 use super::screen::{KeyAction, Screen};
 use super::site::DevSite;
-use super::status::{self, DevStatus};
+use super::status;
 use super::stream::ConsumedStream;
 use super::view::ViewState;
-use super::workspace::{DevWorkspace, find_server, print};
+use super::workspace::{DevWorkspace, print};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::BUILD_NOTICE;
 use crate::cli::common::signals::Signals;
@@ -69,7 +70,6 @@ struct Dev {
 pub(super) async fn run(args: RunArgs) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     let plain = args.plain || !Screen::is_available();
-    let nodes = args.nodes;
 
     check_ports(&args)?;
     let (workspace, cleanup) = DevWorkspace::open(args.logs.clone())?;
@@ -84,8 +84,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), CliError> {
         dev.screen = Some(screen);
     }
 
-    let result = dev.start_nodes(nodes);
-    let result = match result {
+    let result = match dev.start_nodes(args.nodes) {
         Ok(()) => dev.event_loop(&mut signals).await,
         Err(failure) => Err(failure),
     };
@@ -133,7 +132,8 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
     let (server, options) = if args.target.nats.is_some() {
         (None, external_options)
     } else {
-        let (binary, port) = find_server(args.nats_port).await?;
+        let binary = nats_server::find().await?;
+        let port = nats_server::choose_port(args.nats_port)?;
         if port != args.nats_port {
             let requested = args.nats_port;
             print(&format!("port {requested} is in use; starting NATS on port {port} instead"));
@@ -219,14 +219,16 @@ impl Dev {
                 _ = signals.next() => return Ok(()),
                 Some(event) = self.fleet.next() => self.handle_event(event),
                 request = self.control.next() => self.handle_request(request).await,
-                action = next_action(&mut self.screen) => {
+                Some(action) = OptionFuture::from(self.screen.as_mut().map(Screen::next)) => {
                     if action == KeyAction::Quit {
                         return Ok(());
                     }
                     self.handle_key_action(action);
                     self.draw()?;
                 }
-                reason = wait_for_server_exit(&mut self.server) => return Err(CliError::new(Code::Nats, reason)),
+                Some(reason) = OptionFuture::from(self.server.as_mut().map(PrivateServer::wait_for_exit)) => {
+                    return Err(CliError::new(Code::Nats, reason));
+                }
                 _ = ticks.tick() => self.draw()?,
             }
 
@@ -457,14 +459,7 @@ impl Dev {
     }
 
     fn status(&self) -> Value {
-        let members = &self.fleet.members;
-        status::json(&DevStatus {
-            ring: &self.ring,
-            nats: &self.nats,
-            uptime: self.uptime(),
-            members,
-            ring_state: &self.ring_state,
-        })
+        status::json(&self.ring, &self.nats, self.uptime(), &self.fleet.members, &self.ring_state)
     }
 
     /// Drains the nodes, then stops NATS. A further signal kills the nodes without waiting for the drain.
@@ -478,9 +473,7 @@ impl Dev {
 
         let started = self.started;
         let report = |line: String| print(&format!("{:>7.1} s  {line}", BootClock.now().since(started).as_secs_f64()));
-        let force_kill = async {
-            signals.next().await;
-        };
+        let force_kill = signals.next();
 
         self.fleet.shut_down(force_kill, report).await;
 
@@ -500,18 +493,4 @@ fn find_nats_cli() -> Option<&'static str> {
     }
 
     std::path::Path::new(INSTALLED).is_file().then_some(INSTALLED)
-}
-
-async fn next_action(screen: &mut Option<Screen>) -> KeyAction {
-    match screen {
-        Some(screen) => screen.next().await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn wait_for_server_exit(server: &mut Option<PrivateServer>) -> String {
-    match server {
-        Some(server) => server.wait_for_exit().await,
-        None => std::future::pending().await,
-    }
 }

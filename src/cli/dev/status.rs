@@ -1,6 +1,6 @@
 //! Builds the `dev status` response as JSON, and renders responses as text.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -14,28 +14,24 @@ const EVENTS_SHOWN: usize = 10;
 /// Maximum number of replica syncs listed individually.
 const SYNCS_SHOWN: usize = 8;
 
-/// State of `dev` from which the response is built.
-pub(super) struct DevStatus<'a> {
-    pub(super) ring: &'a str,
-    pub(super) nats: &'a str,
-    pub(super) uptime: Duration,
-    pub(super) members: &'a [DevNode],
-    pub(super) ring_state: &'a MergedRingState,
-}
-
 /// Builds the `status` response.
-pub(super) fn json(status: &DevStatus<'_>) -> Value {
-    let ring_state = status.ring_state;
-    let nodes: Vec<Value> = status.members.iter().map(|member| node(member, ring_state)).collect();
+pub(super) fn json(
+    ring: &str,
+    nats: &str,
+    uptime: Duration,
+    members: &[DevNode],
+    ring_state: &MergedRingState,
+) -> Value {
+    let nodes: Vec<Value> = members.iter().map(|member| node(member, ring_state)).collect();
     let skipped = ring_state.events.len().saturating_sub(EVENTS_SHOWN);
     let event =
         |event: &TimedEvent| json!({ "seconds": round_to_tenths(event.elapsed.as_secs_f64()), "text": event.text });
 
     json!({
-        "ring": status.ring,
-        "nats": status.nats,
+        "ring": ring,
+        "nats": nats,
         "pid": std::process::id(),
-        "uptime_seconds": round_to_tenths(status.uptime.as_secs_f64()),
+        "uptime_seconds": round_to_tenths(uptime.as_secs_f64()),
         "nodes": nodes,
         "partitions": { "total": ring_state.cells.len(), "served": ring_state.served() },
         "moves": ring_state.moves,
@@ -84,42 +80,18 @@ pub(super) fn text(response: &Value) -> String {
 
 fn table(response: &Value, nodes: &[Value]) -> String {
     let mut out = format!("ring {} on {}\n", display_value(&response["ring"]), display_value(&response["nats"]));
-    let _ = writeln!(
-        out,
-        "{:<12} {:<5} {:<10} {:<23} {:>8} {:>10} {:>7}",
-        "node", "zone", "state", "http", "pid", "partitions", "req/s"
-    );
+    let _ = writeln!(out, "{}", row(["node", "zone", "state", "http", "pid", "partitions", "req/s"]));
 
     for node in nodes {
         let field_text = |field: &str| display_value(&node[field]);
-        let _ = write!(
-            out,
-            "{:<12} {:<5} {:<10} {:<23} ",
-            field_text("node"),
-            field_text("zone"),
-            field_text("state"),
-            field_text("http")
-        );
-
-        let _ = write!(
-            out,
-            "{:>8} {:>10} {:>7}",
-            field_text("pid"),
-            field_text("partitions"),
-            field_text("requests_per_second")
-        );
+        out += &row(["node", "zone", "state", "http", "pid", "partitions", "requests_per_second"].map(field_text));
 
         let detail = field_text("detail");
         let _ = if detail == "-" { writeln!(out) } else { writeln!(out, "  {detail}") };
     }
 
-    let partitions = &response["partitions"];
-    let _ = writeln!(
-        out,
-        "{} of {} partitions served",
-        display_value(&partitions["served"]),
-        display_value(&partitions["total"])
-    );
+    let count = |name: &str| display_value(&response["partitions"][name]);
+    let _ = writeln!(out, "{} of {} partitions served", count("served"), count("total"));
 
     for line in response["lines"].as_array().into_iter().flatten() {
         let _ = writeln!(out, "{}", display_value(line));
@@ -130,6 +102,10 @@ fn table(response: &Value, nodes: &[Value]) -> String {
     }
 
     out
+}
+
+fn row([node, zone, state, http, pid, partitions, rate]: [impl Display; 7]) -> String {
+    format!("{node:<12} {zone:<5} {state:<10} {http:<23} {pid:>8} {partitions:>10} {rate:>7}")
 }
 
 fn display_value(value: &Value) -> String {
@@ -150,15 +126,9 @@ mod tests {
         let mut member = DevNode::new("node-1".to_owned(), "a".to_owned(), 8081, "node-1.log".into());
         member.state = crate::cli::dev::node::DevNodeState::Exited("exit code 5: taken".to_owned());
 
-        let status = DevStatus {
-            ring: "r",
-            nats: "nats://x:1",
-            uptime: Duration::ZERO,
-            members: &[member],
-            ring_state: &ring_state,
-        };
+        let status = json("r", "nats://x:1", Duration::ZERO, &[member], &ring_state);
 
-        let text = text(&json(&status));
+        let text = text(&status);
         assert!(text.starts_with("ring r on nats://x:1\nnode "), "{text}");
         assert!(text.contains("ended") && text.contains("exit code 5: taken"), "{text}");
         assert!(text.contains("0 of 0 partitions served"), "{text}");

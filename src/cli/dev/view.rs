@@ -10,6 +10,7 @@ use ratatui::widgets::{Block, BorderType, Borders, Cell as TableCell, Paragraph,
 
 use super::node::{DevNode, DevNodeState};
 use super::ring_state::{MergedRingState, PartitionCell};
+use crate::cli::common::output::wrap;
 use crate::cli::common::status_text;
 
 /// Node colours, reused cyclically.
@@ -57,7 +58,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
     // Each box has two border lines, and the node table also has a header.
     let node_lines = to_u16(view.members.len()).saturating_add(3);
     let cell_lines = to_u16(row_count(&view.ring_state.cells)).saturating_add(2);
-    let notice_lines = wrap_words(view.notice.unwrap_or_default(), frame.area().width.into());
+    let notice_lines = wrap(view.notice.unwrap_or_default(), frame.area().width.into());
 
     let sections = [
         Constraint::Length(1),
@@ -81,19 +82,6 @@ pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
     }
 
     frame.render_widget(Line::from(KEY_BINDINGS).fg(Color::DarkGray), keys);
-}
-
-/// Breaks a text between words into lines of at most `width` columns. An empty text has no lines.
-fn wrap_words(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
-        match lines.last_mut() {
-            Some(line) if line.len() + word.len() < width => line.extend([" ", word]),
-            _ => lines.push(word.to_owned()),
-        }
-    }
-
-    lines
 }
 
 fn bordered_block(title: impl Into<Line<'static>>) -> Block<'static> {
@@ -309,8 +297,9 @@ mod tests {
 
     const WIDTH: u16 = 80;
     const HEIGHT: u16 = 24;
+    const NODES: [&str; 2] = ["node-1", "node-2"];
 
-    fn members(names: &[&str]) -> Vec<DevNode> {
+    fn members() -> Vec<DevNode> {
         let member = |name: &&str| {
             let mut member = DevNode::new((*name).to_owned(), "a".to_owned(), 0, name.into());
             member.state = DevNodeState::Ready;
@@ -319,7 +308,7 @@ mod tests {
             member
         };
 
-        names.iter().map(member).collect()
+        NODES.iter().map(member).collect()
     }
 
     /// A ring state with `count` partitions assigned round-robin to `nodes`, of which only `running` are up.
@@ -378,8 +367,7 @@ mod tests {
 
     #[test]
     fn node_rows_show_partition_counts_and_the_selection() {
-        let names = ["node-1", "node-2"];
-        let buffer = render(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
+        let buffer = render(&members(), &ring_state(64, &NODES, &NODES), &[], false, HEIGHT);
         assert!(line_with(&buffer, "node-1").contains("ready      :8081            32 ████████████████ "));
         assert!(line_with(&buffer, "node-2").starts_with("│▸ 2  node-2     a    ready"), "{:#?}", lines(&buffer));
         assert!(line_with(&buffer, "q quit").contains("a add"));
@@ -387,8 +375,7 @@ mod tests {
 
     #[test]
     fn map_has_sixteen_partitions_per_row_coloured_by_owner_and_shows_moves() {
-        let names = ["node-1", "node-2"];
-        let buffer = render(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
+        let buffer = render(&members(), &ring_state(64, &NODES, &NODES), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, all served ");
         assert!(line_with(&buffer, "moves in progress: 1").starts_with("│   0  >  2  1  2  1  2  1  2"));
 
@@ -402,25 +389,22 @@ mod tests {
 
     #[test]
     fn unserved_partitions_are_dots_and_are_counted() {
-        let names = ["node-1", "node-2"];
-        let buffer = render(&members(&names), &ring_state(64, &names, &["node-1"]), &[], false, HEIGHT);
+        let buffer = render(&members(), &ring_state(64, &NODES, &["node-1"]), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, 32 not served ");
         assert!(line_with(&buffer, "│  16 ").starts_with("│  16  1  ·  1  ·"));
     }
 
     #[test]
     fn many_partitions_still_fit_one_column_each() {
-        let names = ["node-1", "node-2"];
-        let buffer = render(&members(&names), &ring_state(512, &names, &names), &[], false, 30);
+        let buffer = render(&members(), &ring_state(512, &NODES, &NODES), &[], false, 30);
         assert!(line_with(&buffer, "│   0 ").starts_with("│   0 >2121212"), "{:#?}", lines(&buffer));
         assert!(line_with(&buffer, "│ 448 ").contains(&"12".repeat(32)));
     }
 
     #[test]
     fn hints_are_shown_below_or_instead_of_the_latest_events() {
-        let names = ["node-1", "node-2"];
-        let members = members(&names);
-        let mut ring_state = ring_state(64, &names, &names);
+        let members = members();
+        let mut ring_state = ring_state(64, &NODES, &NODES);
 
         (0..50).for_each(|n| ring_state.record_event(Duration::from_secs(n), format!("event {n}.")));
         let long = format!("curl {} end", "x".repeat(100));

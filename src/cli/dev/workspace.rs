@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 use super::cleanup::CleanupProcess;
-use super::nats_server::{self, PrivateServer, ServerBinary};
+use super::nats_server::{PrivateServer, ServerBinary};
 use crate::cli::common::exit::CliError;
 
 /// Prefix of the environment variables that configure a node's HTTP server, including authentication and TLS.
@@ -79,11 +79,6 @@ impl DevWorkspace {
 
         names.filter(is_removed).collect()
     }
-}
-
-/// Finds a suitable `nats-server` binary and chooses its port.
-pub(super) async fn find_server(requested_port: u16) -> Result<(ServerBinary, u16), CliError> {
-    Ok((nats_server::find().await?, nats_server::choose_port(requested_port)?))
 }
 
 /// Prints a line to stdout. Errors are ignored, because a closed pipe must not prevent shutdown.

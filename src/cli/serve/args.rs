@@ -74,11 +74,8 @@ pub(in crate::cli) fn node_config(
 /// # Errors
 /// [`ConfigError::Invalid`] for the first invalid origin or name.
 pub(super) fn browser_policy(extended: &ExtendedConfig) -> Result<BrowserPolicy, ConfigError> {
-    let invalid = |field, given: &str, error: BrowserPolicyError| ConfigError::Invalid {
-        field,
-        given: quoted(given),
-        limit: error.to_string(),
-    };
+    let invalid =
+        |field, given: &str, error: BrowserPolicyError| ConfigError::invalid(field, quoted(given), error.to_string());
 
     let mut policy = BrowserPolicy::default();
     for origin in &extended.cors_origins {

@@ -57,15 +57,8 @@ impl CacheRole {
         let ring = startup::with_replication(node, config, &extended).queries(queries()).start(cache.clone()).await?;
 
         let ExtendedConfig { stores, near_cache, .. } = extended;
-        let mut node = Self {
-            ring,
-            cache,
-            metrics,
-            stores,
-            near_cache,
-            has_data_dir: config.keep.is_some(),
-            tasks: JoinSet::new(),
-        };
+        let has_data_dir = config.keep.is_some();
+        let mut node = Self { ring, cache, metrics, stores, near_cache, has_data_dir, tasks: JoinSet::new() };
 
         node.spawn_tasks(config, &change_channels);
         Ok(node)

@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::net::TcpListener;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -16,7 +17,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use super::args::browser_policy;
-use super::supervisor::{IncarnationReporter, Parent};
+use super::supervisor::{IncarnationReporter, connect_to_parent};
 use super::token_file::TokenFile;
 use super::{memory_limit, startup};
 use crate::cli::common::exit::{CliError, Code};
@@ -91,17 +92,8 @@ impl HttpFrontEnd {
 
         let browser_policy = browser_policy(extended)?;
         let drain_delay = extended.drain_delay;
-        Ok(Self {
-            server_task,
-            app,
-            access,
-            token_file,
-            browser_policy,
-            serves_ui: extended.ui,
-            leaving,
-            stop,
-            drain_delay,
-        })
+        let serves_ui = extended.ui;
+        Ok(Self { server_task, app, access, token_file, browser_policy, serves_ui, leaving, stop, drain_delay })
     }
 }
 
@@ -114,7 +106,7 @@ pub(super) async fn serve<R: NodeRole>(
     let mut signals = Signals::listen()?;
     memory_limit::configure_admission(config.memory_bytes);
 
-    let (mut reporter, parent_exited) = Parent::split(Parent::find());
+    let (mut reporter, parent_exited) = connect_to_parent();
     let mut parent_exited = pin!(parent_exited);
 
     if let Some(file) = &extended.life_file {
@@ -172,7 +164,7 @@ fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
     }
 }
 
-fn http_tls(extended: &ExtendedConfig) -> Result<Option<Arc<TlsFiles>>, CliError> {
+pub(in crate::cli) fn http_tls(extended: &ExtendedConfig) -> Result<Option<Arc<TlsFiles>>, CliError> {
     let Some((certificate, key)) = extended.http_tls.clone() else { return Ok(None) };
 
     let tls_error = |reason| {
@@ -204,7 +196,7 @@ async fn run_until_left(
         result = wait_until_left(&ring, &mut signals, parent_exited, leaving, drain_delay) => result,
         () = report_incarnations(&ring, reporter) => Ok(()),
         () = node.supervise() => Ok(()),
-        () = reload_tokens(front_end.token_file.as_ref(), &ring) => Ok(()),
+        Some(()) = OptionFuture::from(front_end.token_file.as_ref().map(|file| file.keep_reloading(&ring))) => Ok(()),
         server_result = &mut front_end.server_task => {
             let result = ring.shutdown().await;
             return Err(http_stopped_error(server_result, result.is_ok()));
@@ -223,14 +215,6 @@ async fn run_until_left(
 
     ring.flush_journal().await;
     result
-}
-
-/// Never returns.
-async fn reload_tokens(file: Option<&TokenFile>, ring: &Ring) {
-    match file {
-        Some(file) => file.keep_reloading(ring).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Reports each new incarnation to the parent and the `--life-file`. Never returns.

@@ -32,7 +32,7 @@ use std::process::ExitCode;
 pub use allocator::configure_allocator;
 pub(super) use allocator::retain_freed_pages;
 pub(super) use args::{ServeArgs, container_memory, node_config, reject_sidecar_settings};
-pub(super) use lifecycle::NodeRole;
+pub(super) use lifecycle::{NodeRole, http_tls};
 pub(super) use memory_limit::ContainerUse;
 pub(super) use supervisor::SUPERVISED_VARIABLE;
 

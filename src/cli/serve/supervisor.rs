@@ -2,8 +2,8 @@
 //! parent ends its lease, so that other nodes take over without waiting for expiry.
 //!
 //! The node's stdin is a socket to the parent. The node reports its current incarnation on the socket, one line of JSON
-//! per change, and learns of the parent's exit when the socket closes. `run` is the parent's side; `Parent` is the
-//! node's.
+//! per change, and learns of the parent's exit when the socket closes. `run` is the parent's side; `connect_to_parent`
+//! is the node's.
 
 use std::ffi::OsString;
 use std::io;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::unix::OwnedWriteHalf;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -164,42 +164,32 @@ async fn end_node_lease(config: &Config, incarnation: &NodeId) -> Result<bool, C
     }
 }
 
-/// The node's end of the socket.
-pub(super) struct Parent {
-    writer: OwnedWriteHalf,
-    reader: OwnedReadHalf,
+/// The node's end of the socket, or `None` if the node is not supervised.
+fn parent_socket() -> Option<UnixStream> {
+    if !is_supervised() {
+        return None;
+    }
+
+    let stdin = io::stdin().as_fd().try_clone_to_owned().ok()?;
+    let stream = StdStream::from(stdin);
+
+    // If the variable is set but stdin is not a socket, there is no parent.
+    stream.peer_addr().and_then(|_| stream.set_nonblocking(true)).ok()?;
+    UnixStream::from_std(stream).ok()
 }
 
-impl Parent {
-    /// Returns `None` if the node is not supervised.
-    pub(super) fn find() -> Option<Self> {
-        if !is_supervised() {
-            return None;
+/// Returns a reporter and a future that completes when the parent exits. Without a parent, the future never completes.
+pub(super) fn connect_to_parent() -> (IncarnationReporter, impl Future<Output = ()>) {
+    let (reader, writer) = parent_socket().map(UnixStream::into_split).unzip();
+    let exited = async move {
+        match reader {
+            // The parent never writes, so the read returns only when the socket closes.
+            Some(mut reader) => _ = reader.read(&mut [0]).await,
+            None => std::future::pending().await,
         }
+    };
 
-        let stdin = io::stdin().as_fd().try_clone_to_owned().ok()?;
-        let stream = StdStream::from(stdin);
-
-        // If the variable is set but stdin is not a socket, there is no parent.
-        stream.peer_addr().and_then(|_| stream.set_nonblocking(true)).ok()?;
-        let (reader, writer) = UnixStream::from_std(stream).ok()?.into_split();
-        Some(Self { writer, reader })
-    }
-
-    /// Splits into a reporter and a future that completes when the parent exits. Without a parent, the future never
-    /// completes.
-    pub(super) fn split(parent: Option<Self>) -> (IncarnationReporter, impl Future<Output = ()>) {
-        let (writer, reader) = parent.map(|parent| (parent.writer, parent.reader)).unzip();
-        let exited = async move {
-            match reader {
-                // The parent never writes, so the read returns only when the socket closes.
-                Some(mut reader) => _ = reader.read(&mut [0]).await,
-                None => std::future::pending().await,
-            }
-        };
-
-        (IncarnationReporter { parent: writer, file: None }, exited)
-    }
+    (IncarnationReporter { parent: writer, file: None }, exited)
 }
 
 /// Reports the node's incarnation to the parent and to the `--life-file`, where these exist.

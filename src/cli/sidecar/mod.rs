@@ -27,15 +27,11 @@ pub(super) fn run(
     if let Some(state) = sidecar.state.take() {
         let container = if args.command.is_empty() { ContainerUse::Node } else { ContainerUse::NodeAndWorker };
 
-        return serve::run_node(
-            arguments,
-            &settings,
-            container,
-            variable_warnings,
-            async |config, extended, address| {
-                stateful_role::StatefulRole::start(sidecar, state, &args.command, config, &extended, address).await
-            },
-        );
+        let start = async |config: &_, extended, address| {
+            stateful_role::StatefulRole::start(sidecar, state, &args.command, config, &extended, address).await
+        };
+
+        return serve::run_node(arguments, &settings, container, variable_warnings, start);
     }
 
     serve::run_node(arguments, &settings, ContainerUse::Node, variable_warnings, async |config, extended, address| {

@@ -140,7 +140,7 @@ fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<Stat
 }
 
 fn dedup_window(text: &str) -> Result<Duration, String> {
-    parse::duration(text, "expected a duration from 10s to 7d", |window| DEDUP_WINDOWS.contains(window))
+    parse::duration(text, "expected a duration from 10s to 7d", DEDUP_WINDOWS)
 }
 
 fn subject_patterns(text: &str) -> Result<Vec<String>, String> {
@@ -195,13 +195,11 @@ fn caller_header_names(text: &str) -> Result<Vec<String>, String> {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let range = Duration::from_secs(1)..=Duration::from_secs(3600);
-
-    parse::duration(text, "expected a duration from 1s to 1h", |timeout| range.contains(timeout))
+    parse::duration(text, "expected a duration from 1s to 1h", Duration::from_secs(1)..=Duration::from_secs(3600))
 }
 
 fn any_duration(text: &str) -> Result<Duration, String> {
-    parse::duration(text, "expected a duration such as 100ms or 30s", |_| true)
+    parse::duration(text, "expected a duration such as 100ms or 30s", ..)
 }
 
 fn count<T: FromStr>(text: &str) -> Result<T, String> {

@@ -82,15 +82,8 @@ impl StatefulRole {
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
 
-        Ok(Self {
-            ring,
-            service,
-            supervisor,
-            metrics,
-            body_max_bytes,
-            passthrough,
-            http_timeout: sidecar.calls.http_timeout,
-        })
+        let http_timeout = sidecar.calls.http_timeout;
+        Ok(Self { ring, service, supervisor, metrics, body_max_bytes, passthrough, http_timeout })
     }
 }
 

@@ -5,11 +5,12 @@ mod status;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use super::alerts;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
 use crate::consumer::{LetterSelection, Redrive, RelayCommand, StartPosition, command_relay, is_subject_pattern};
-use crate::health::{ConsumerReport, Health};
+use crate::health::ConsumerReport;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
@@ -109,7 +110,7 @@ fn replay_command(from: StartPosition) -> Result<RelayCommand, CliError> {
 async fn send(client: &ClientArgs, command: RelayCommand) -> CommandResult {
     let ring = &client.platform;
     let bus = client.bus().await?;
-    let state = command_relay(&*bus, ring, command, client.timeout()).await.map_err(CliError::from)?;
+    let state = command_relay(&*bus, ring, command, client.timeout()).await?;
 
     let mut output = client.output();
     let stream = &state.stream;
@@ -128,9 +129,7 @@ async fn send(client: &ClientArgs, command: RelayCommand) -> CommandResult {
 
 /// The ring's stream and its dead-letter subject, as its nodes report them.
 async fn dead_letter_route(client: &ClientArgs) -> Result<(String, String), CliError> {
-    let response = client.request("alerts", String::new()).await?;
-    let health: Health =
-        serde_json::from_str(response.get()).map_err(|error| CliError::internal("cannot parse the response", error))?;
+    let health = alerts::health(client).await?;
 
     let route_of = |report: ConsumerReport| Some((report.stream, report.dead_letter?));
     health.load.into_iter().find_map(|node| route_of(node.consumer?)).ok_or_else(|| {
@@ -143,16 +142,13 @@ async fn redrive(RedriveArgs { subject, sequences, force, client }: RedriveArgs)
     let ring = &client.platform;
     let (stream, subject) = dead_letter_route(&client).await?;
     let nats = client.connect().await?;
-    let redrive = Redrive::new(&nats, ring, &stream, &subject, force).await.map_err(CliError::from)?;
+    let redrive = Redrive::new(&nats, ring, &stream, &subject, force).await?;
 
     let mut moved = 0_u64;
     let outcome = redrive.run(&selection, &mut moved).await;
 
-    let mut output = client.output();
-    match output.json {
-        true => output.document(&json!({ "stream": stream, "redriven": moved }))?,
-        false => output.line(&format!("dead letters of ring '{ring}' moved back to {stream}: {moved}"))?,
-    }
+    let text = format!("dead letters of ring '{ring}' moved back to {stream}: {moved}");
+    client.output().document_or_line(&json!({ "stream": stream, "redriven": moved }), &text)?;
 
-    outcome.map_err(|error| CliError::from(error).into())
+    Ok(outcome?)
 }

@@ -25,7 +25,7 @@ struct StreamReport {
 
 pub(super) async fn show(client: &ClientArgs) -> CommandResult {
     let survey = RingSurvey::take(client, Duration::ZERO).await?;
-    let stored = StreamStatus::read(&client.connect().await?, &client.platform).await.map_err(CliError::from)?;
+    let stored = StreamStatus::read(&client.connect().await?, &client.platform).await?;
 
     let no_stream = format!("ring '{}' has not consumed a stream: check --platform", client.platform);
     let report = combine(stored.ok_or_else(|| CliError::new(Code::Usage, no_stream))?, &survey);

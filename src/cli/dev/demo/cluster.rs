@@ -8,11 +8,11 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::cli::common::signals::Signals;
 use crate::cli::dev::fleet::{Fleet, FleetConfig};
-use crate::cli::dev::nats_server::PrivateServer;
+use crate::cli::dev::nats_server::{self, PrivateServer};
 use crate::cli::dev::node::{DevNode, DevNodeState};
 use crate::cli::dev::process::LaunchConfig;
 use crate::cli::dev::ring_state::{MergedRingState, PolledStatuses};
-use crate::cli::dev::workspace::{DevWorkspace, find_server, print};
+use crate::cli::dev::workspace::{DevWorkspace, print};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::types::{BootClock, Clock, Time};
@@ -42,8 +42,9 @@ impl DemoCluster {
     pub(super) async fn start(logs: Option<PathBuf>) -> Result<Self, CliError> {
         let started = BootClock.now();
         let (workspace, mut cleanup) = DevWorkspace::open(logs)?;
-        let (binary, port) = find_server(0).await?;
-        let server = workspace.start_server(&binary, port, &mut cleanup).await?;
+        let binary = nats_server::find().await?;
+        let any_port = 0;
+        let server = workspace.start_server(&binary, any_port, &mut cleanup).await?;
         let connection = Connection::open(&ConnectOptions::new([server.url.clone()])).await?;
 
         let launch = LaunchConfig {
@@ -179,9 +180,7 @@ impl DemoCluster {
 
     /// Stops all processes. Returns the demo's total duration in seconds.
     pub(super) async fn shut_down(mut self, signals: &mut Signals) -> Result<f64, CliError> {
-        let force_kill = async {
-            signals.next().await;
-        };
+        let force_kill = signals.next();
 
         self.fleet.shut_down(force_kill, |_| ()).await;
         let exit = self.unexpected_exit().map(|exit| self.failure(&format!("unclean shutdown: {exit}")));

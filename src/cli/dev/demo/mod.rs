@@ -36,8 +36,8 @@ pub(super) async fn run(args: DemoArgs) -> Result<(), CliError> {
     };
 
     let shutdown_result = cluster.shut_down(&mut signals).await;
-    let summary = result.and_then(|summary| shutdown_result.map(|seconds| (summary, seconds)));
-    let (summary, seconds) = summary?;
+    let summary = result?;
+    let seconds = shutdown_result?;
 
     print(&format!("\nAll steps passed in {seconds:.1} s. {summary}"));
     Ok(())

@@ -107,14 +107,10 @@ fn expect_all_correct(cluster: &DemoCluster, results: &ReadResults, expected: us
 
 /// No request may fail during a planned change.
 fn expect_none_failed(cluster: &DemoCluster, phase: &str, stats: &DemoLoadStats) -> Result<(), CliError> {
-    match stats.failures.first() {
-        None => Ok(()),
-        Some(first) => {
-            let text =
-                format!("{phase}: {} of {} requests failed (first: {first})", stats.failures.len(), stats.requests);
-            Err(cluster.failure(&text))
-        }
-    }
+    let Some(first) = stats.failures.first() else { return Ok(()) };
+    let text = format!("{phase}: {} of {} requests failed (first: {first})", stats.failures.len(), stats.requests);
+
+    Err(cluster.failure(&text))
 }
 
 async fn join(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoLoadStats, CliError> {
@@ -278,18 +274,15 @@ async fn wait_for_responses(
     nodes: &[std::net::SocketAddr],
     keys: &[&str],
 ) -> Result<(), CliError> {
-    let requests = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| {
-        let http = cluster.http.clone();
-        async move {
-            let started = BootClock.now();
-            loop {
-                match entries::get_one(&http, *node, key).await {
-                    Ok(_) => return Ok(()),
-                    Err(reason) if BootClock.now().since(started) > FAILOVER_TIMEOUT => {
-                        return Err(format!("{key}: {reason}"));
-                    }
-                    Err(_) => sleep(RETRY_INTERVAL).await,
+    let requests = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| async move {
+        let started = BootClock.now();
+        loop {
+            match entries::get_one(&cluster.http, *node, key).await {
+                Ok(_) => return Ok(()),
+                Err(reason) if BootClock.now().since(started) > FAILOVER_TIMEOUT => {
+                    return Err(format!("{key}: {reason}"));
                 }
+                Err(_) => sleep(RETRY_INTERVAL).await,
             }
         }
     });

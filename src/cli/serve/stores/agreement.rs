@@ -81,18 +81,15 @@ pub(in crate::cli::serve) async fn check_agreement(
             let mut ticks = tokio::time::interval(BROADCAST_INTERVAL);
             loop {
                 let received = tokio::select! {
-                    _ = ticks.tick() => None,
-                    received = announcements.next() => match received {
-                        Some(received) => Some(received),
-                        None => break,
-                    },
+                    _ = ticks.tick() => {
+                        // Best effort: the broadcast repeats periodically.
+                        let _ = bus.publish(message.clone()).await;
+                        continue;
+                    }
+                    received = announcements.next() => received,
                 };
 
-                let Some(received) = received else {
-                    // Best effort: the broadcast repeats periodically.
-                    let _ = bus.publish(message.clone()).await;
-                    continue;
-                };
+                let Some(received) = received else { break };
 
                 let Ok(received) = serde_json::from_slice::<StoreAnnouncement>(&received.payload) else { continue };
 

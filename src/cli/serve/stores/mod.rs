@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cache::{BackingStore, CacheClient, ContentType};
 use crate::cli::common::exit::{CliError, Code};
 use crate::config::{Lookup, StoreConfig, StoreMode};
-use crate::sql::{CheckError, Database, DatabaseError, RowLoader, RowWriter, Rows};
+use crate::sql::{CheckError, Database, RowLoader, RowWriter, Rows};
 use crate::types::spawn_boxed;
 pub(super) use agreement::check_agreement;
 
@@ -26,16 +26,12 @@ pub(in crate::cli) struct ResolvedStore {
 }
 
 impl ResolvedStore {
-    fn database_error(&self, error: &DatabaseError) -> CliError {
-        store_error(&self.prefix, error)
-    }
-
     fn loader(&self) -> Result<RowLoader, CliError> {
-        self.database.load(&self.rows).map_err(|error| self.database_error(&error))
+        self.database.load(&self.rows).map_err(|error| store_error(&self.prefix, error))
     }
 
     pub(in crate::cli) fn writer(&self) -> Result<RowWriter, CliError> {
-        self.database.write(&self.rows).map_err(|error| self.database_error(&error))
+        self.database.write(&self.rows).map_err(|error| store_error(&self.prefix, error))
     }
 }
 

@@ -21,9 +21,7 @@ fn put<'a>(value: &'a [u8], content_type: &'a [u8], condition: Condition) -> Com
 
 #[tokio::test]
 async fn a_failed_precondition_leaves_no_trace() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     node.set(&grant, b"k", b"1", Some(1000)).await;
 
     let stale = Condition::if_version(version(1, 9));
@@ -55,10 +53,7 @@ async fn a_failed_precondition_leaves_no_trace() {
 #[tokio::test]
 async fn a_rejection_that_reveals_an_entry_waits_for_its_commit() {
     let log = FakeChangeLog::new(2, 3);
-    let node = node();
-    let grant = grant(0, 1).with_log(log.clone());
-
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1).with_log(log.clone())).await;
     let stale = Condition::if_version(version(1, 99));
     for (operation, code) in [
         (put(b"2", b"", Condition::if_absent()), "precondition_failed"),
@@ -109,9 +104,7 @@ async fn a_rejected_write_evicts_nothing() {
 
 #[tokio::test]
 async fn an_expired_entry_counts_as_absent() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     let old = node.set(&grant, b"k", b"1", Some(10)).await;
     node.clock.advance(Duration::from_millis(10));
@@ -129,9 +122,7 @@ async fn an_expired_entry_counts_as_absent() {
 
 #[tokio::test]
 async fn touch_and_persist_change_the_expiry_and_the_sweeper_honours_it() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     for key in [b"a", b"b", b"c"] {
         node.set(&grant, key, b"1", Some(1000)).await;
@@ -158,9 +149,7 @@ async fn touch_and_persist_change_the_expiry_and_the_sweeper_honours_it() {
 async fn the_memory_limit_holds_with_content_types_and_ttls() {
     const BOUND_BYTES: u64 = 300_000;
 
-    let node = node_with_memory(BOUND_BYTES);
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node_with_memory(BOUND_BYTES).owning(grant(0, 1)).await;
 
     let content_type = format!("text/{}", "x".repeat(250));
     for number in 0..3000_u64 {
@@ -187,9 +176,7 @@ async fn the_memory_limit_holds_with_content_types_and_ttls() {
 
 #[tokio::test]
 async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
-    let node = node();
-    let grant = grant(3, 7);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(3, 7)).await;
 
     let send = async |operation: &str, body: &str| node.plain(&grant, operation, "k", body).await;
     let touched = |version: &str| json!({"touched": true, "node": "node-1", "version": version});
@@ -228,9 +215,7 @@ async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
 
 #[tokio::test]
 async fn a_value_too_large_for_a_json_response_is_rejected_with_a_pointer_to_http() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     let bytes = vec![0xff; 100_000];
     node.native(&grant, b"k", &put(&bytes, b"image/png", Condition::NONE)).await.unwrap();
@@ -246,9 +231,7 @@ async fn a_value_too_large_for_a_json_response_is_rejected_with_a_pointer_to_htt
 
 #[tokio::test]
 async fn a_condition_with_too_many_versions_is_rejected() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     let if_match = Some(Matching::OneOf(vec![version(1, 1); MAX_VERSIONS + 1]));
     let condition = Condition { if_match, if_none_match: None };

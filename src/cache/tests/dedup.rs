@@ -205,10 +205,7 @@ async fn a_late_attempt_is_rejected_like_the_retry_at_this_owner_and_the_next() 
 #[tokio::test]
 async fn a_retry_at_another_level_is_deduplicated_and_waits_for_that_level() {
     let log = FakeChangeLog::new(2, 3);
-    let node = node();
-    let grant = grant(0, 1).with_log(log.clone());
-
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1).with_log(log.clone())).await;
     let first_id = first_attempt(&node, 1);
     let first = node.send_with_id(&grant, &INCR, first_id).await.unwrap();
     let retry = node.send_with_id_at_level(&grant, &INCR, first_id, Some(Consistency::Quorum));
@@ -245,9 +242,7 @@ async fn a_promoted_replica_knows_the_executed_requests() {
     let late = retry_of(&owner, 2);
     let second = owner.send_with_id(&epoch_1, &INCR, late).await.unwrap();
 
-    for chunk in chunks {
-        replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
-    }
+    replica.apply_chunks(chunks, Duration::ZERO);
 
     let now = replica.clock.now();
     let changes: Vec<ReplicatedChange> =
@@ -283,9 +278,7 @@ async fn a_replica_gets_all_records_however_small_the_chunks() {
     let replica = node();
     replica.cache.clear(PARTITION);
 
-    for chunk in chunks {
-        replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
-    }
+    replica.apply_chunks(chunks, Duration::ZERO);
 
     replica.clock.advance(Duration::from_secs(2));
     let epoch_2 = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
@@ -340,13 +333,10 @@ async fn data_from_an_earlier_release_leaves_earlier_requests_unknown() {
     next.cache.clear(PARTITION);
     next.clock.advance(Duration::from_secs(5));
 
-    for chunk in chunks {
-        next.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
-    }
+    next.apply_chunks(chunks, Duration::ZERO);
 
     // A change from a release without request IDs could have been this request.
-    let effect = Effect::Delete { key: b"x" };
-    let body: Bytes = postcard::to_extend(&effect, vec![1]).unwrap().into();
+    let body = encode_without_id(&Effect::Delete { key: b"x" });
     let written_at = next.clock.now();
 
     log.take();
@@ -421,9 +411,7 @@ async fn a_persisted_replica_older_than_the_retention_leaves_earlier_requests_un
 
     restarted.clock.advance(Duration::from_secs(1000));
 
-    for chunk in chunks {
-        restarted.cache.copy_chunk(PARTITION, chunk, DEDUP_RETENTION * 2).unwrap();
-    }
+    restarted.apply_chunks(chunks, DEDUP_RETENTION * 2);
 
     restarted.own(&epoch_2).await;
     restarted.sweep(10);
@@ -623,9 +611,7 @@ async fn callers_ids_of_a_busy_partition_last_a_minute_at_the_owner_and_at_a_new
 
     let replica = node_with_memory(256 << 20);
     let chunks: Vec<Bytes> = owner.cache.copy_snapshot(&epoch_1, 65_536).await.unwrap().try_collect().await.unwrap();
-    for chunk in chunks {
-        replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
-    }
+    replica.apply_chunks(chunks, Duration::ZERO);
 
     let epoch_2 = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
     replica.own(&epoch_2).await;

@@ -124,9 +124,7 @@ async fn memory_of_expired_and_of_discarded_entries_is_used_by_others() {
 
 #[tokio::test]
 async fn an_entry_that_can_never_fit_is_rejected_and_the_old_one_stays() {
-    let node = node_with_memory(50_000);
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node_with_memory(50_000).owning(grant(0, 1)).await;
     node.set(&grant, b"k", b"1", None).await;
 
     let rejected = node.try_set(&grant, b"k", &json_string(60_000), None).await.unwrap_err();
@@ -140,9 +138,7 @@ async fn an_entry_that_can_never_fit_is_rejected_and_the_old_one_stays() {
 
 #[tokio::test]
 async fn entries_read_again_outlive_a_scan_of_entries_written_once() {
-    let node = node_with_memory(BOUND_BYTES);
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node_with_memory(BOUND_BYTES).owning(grant(0, 1)).await;
 
     for number in 0..100 {
         let key = format!("hot:{number}");
@@ -213,9 +209,7 @@ async fn new_entries_have_room_when_all_old_ones_were_read() {
 
 #[tokio::test]
 async fn a_smaller_node_keeps_the_read_and_the_newest_entries_of_a_snapshot() {
-    let owner = node();
-    let epoch_1 = grant(0, 1);
-    owner.own(&epoch_1).await;
+    let (owner, epoch_1) = node().owning(grant(0, 1)).await;
     fill(&owner, &epoch_1, 400, 1000).await;
 
     for number in 200..220 {
@@ -254,9 +248,7 @@ async fn read_entries_from_a_handoff_or_a_full_sync_displace_newer_unread_entrie
             // A full sync displaces only other replicas.
             receiver.cache.follow(PartitionId::new(1));
 
-            for chunk in &chunks {
-                receiver.cache.copy_chunk(PartitionId::new(0), chunk.clone(), Duration::ZERO).unwrap();
-            }
+            receiver.apply_chunks(chunks.clone(), Duration::ZERO);
         }
 
         assert_eq!(stored(&receiver, 0..700, &[grant(0, 2)]).len(), 700);
@@ -275,9 +267,7 @@ async fn writes_evict_the_oldest_entries_although_a_full_sync_has_evicted_newer_
     fill(&receiver, &grant(1, 1), 600, 1000).await;
     receiver.clock.advance(Duration::from_secs(100));
 
-    for chunk in chunks {
-        receiver.cache.copy_chunk(PartitionId::new(0), chunk, Duration::ZERO).unwrap();
-    }
+    receiver.apply_chunks(chunks, Duration::ZERO);
 
     let epoch_2 = [grant(0, 2)];
     receiver.own(&epoch_2[0]).await;
@@ -355,9 +345,7 @@ async fn a_write_that_finds_no_memory_leaves_every_entry_in_place() {
 #[tokio::test]
 async fn a_key_that_was_deleted_before_a_full_sync_does_not_count_as_unchanged() {
     let log = FakeChangeLog::new(1, 3);
-    let owner = node();
-    let epoch_1 = grant(0, 1).with_log(log.clone());
-    owner.own(&epoch_1).await;
+    let (owner, epoch_1) = node().owning(grant(0, 1).with_log(log.clone())).await;
 
     let read_at = owner.set(&epoch_1, b"k", b"1", None).await;
     owner.delete(&epoch_1, b"k").await;

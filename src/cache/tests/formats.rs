@@ -7,7 +7,7 @@ use futures::TryStreamExt;
 use super::*;
 use crate::cache::model::condition::Matching;
 use crate::cache::protocol::backup::{Census, ExportedEntry, Tenure};
-use crate::cache::protocol::command::{EntryMetadata, FoundEntry, WriteBacklog};
+use crate::cache::protocol::command::{EntryMetadata, FoundEntry, HotKeyRate, WireKey, WriteBacklog};
 use crate::cache::protocol::summary::ReadCursor;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::outbox::{DueWrite, PendingWrite};
@@ -86,24 +86,12 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
         ("answer.replaced", CacheResponse::Replaced { old: None, version }),
         ("answer.backlog", CacheResponse::Backlog(backlog)),
         ("answer.counted", CacheResponse::Counted(300)),
-        (
-            "answer.listed",
-            CacheResponse::Listed { keys: vec![crate::cache::protocol::command::WireKey(b"k")], next: None },
-        ),
+        ("answer.listed", CacheResponse::Listed { keys: vec![WireKey(b"k")], next: None }),
         ("answer.sum", CacheResponse::Sum { value: "-2.5".parse().unwrap(), version }),
         ("answer.permitted", CacheResponse::Permitted { permit: version, lasts_ms: 1500, old: None }),
-        (
-            "answer.hot",
-            CacheResponse::Hot(vec![crate::cache::protocol::command::HotKeyRate {
-                key: crate::cache::protocol::command::WireKey(b"k"),
-                per_second: 300,
-            }]),
-        ),
+        ("answer.hot", CacheResponse::Hot(vec![HotKeyRate { key: WireKey(b"k"), per_second: 300 }])),
         ("answer.changes", CacheResponse::Changes { upto: version, keys: Some(vec![7]), usual: Consistency::Quorum }),
-        (
-            "answer.reads",
-            CacheResponse::Reads { keys: vec![crate::cache::protocol::command::WireKey(b"k")], next: read_cursor() },
-        ),
+        ("answer.reads", CacheResponse::Reads { keys: vec![WireKey(b"k")], next: read_cursor() }),
         (
             "answer.expiring-sum",
             CacheResponse::ExpiringSum { value: "-2.5".parse().unwrap(), version, remaining_ttl_ms: 1200 },
@@ -115,9 +103,7 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
 
 /// A snapshot of one entry with a content type and a TTL, taken 300 ms after it was written.
 async fn snapshot() -> Vec<Bytes> {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
 
     let set = Command::Set { value: b"x", content_type: b"text/plain", ttl_ms: Some(1500), condition: Condition::NONE };
     node.native(&epoch_1, b"user:1", &set).await.unwrap();
@@ -144,7 +130,7 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
         Command::Hot,
         Command::Backlog { upto: Some(version(4, 17)) },
         Command::Reads { since: Some(read_cursor()) },
-        Command::Fetch { keys: vec![crate::cache::protocol::command::WireKey(b"k")] },
+        Command::Fetch { keys: vec![WireKey(b"k")] },
         Command::Census { selector, through: Some(version(4, 17).epoch) },
         Command::Export { selector, after: None, max_bytes: 9 },
         Command::Import { value: b"x", content_type: b"", ttl_ms: Some(1500), overwrite: true },
@@ -204,11 +190,7 @@ async fn messages_and_snapshots_decode_from_the_golden_lines() {
         let lines = golden_lines(release);
         let chunks = lines.iter().filter(|(name, _)| *name == "snapshot");
         let chunks: Vec<Bytes> = chunks.map(|(_, bytes)| Bytes::copy_from_slice(bytes)).collect();
-        let node = node();
-        let epoch_2 = grant(0, 2);
-
-        node.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
-        node.own(&epoch_2).await;
+        let (node, epoch_2) = successor_from(chunks).await;
 
         let expected =
             ReadEntry { value: b"x".to_vec(), version: version(1, 1), age_ms: 300, remaining_ttl_ms: Some(1200) };

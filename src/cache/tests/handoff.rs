@@ -18,9 +18,7 @@ async fn release(node: &Node, grant: &Grant, reason: Release) {
 /// Returns a node that has handed off its partition in epoch 1, and the snapshot. Besides `entries` permanent keys, it
 /// wrote `short` (10 s TTL, 4 s ago) and `over` (expired).
 async fn handed_off(entries: usize) -> (Node, Vec<Bytes>) {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
 
     for number in 0..entries {
         node.set(&epoch_1, format!("key:{number}").as_bytes(), &json_string(1000), None).await;
@@ -66,9 +64,7 @@ async fn the_next_owner_has_all_live_entries_with_their_versions_and_writes_in_i
 
 #[tokio::test]
 async fn time_that_a_chunk_waits_for_the_rest_is_subtracted_from_the_time_to_live() {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
     node.set(&epoch_1, b"short", b"1", Some(10_000)).await;
 
     let mut stream = node.cache.snapshot(&epoch_1, CHUNK_BYTES).await.unwrap();
@@ -78,10 +74,7 @@ async fn time_that_a_chunk_waits_for_the_rest_is_subtracted_from_the_time_to_liv
     let trailer = stream.try_next().await.unwrap().unwrap();
     assert!(stream.try_next().await.unwrap().is_none());
 
-    let next = super::node();
-    let epoch_2 = grant(0, 2);
-    next.cache.restore(&epoch_2, vec![first, trailer], Duration::ZERO).await.unwrap();
-    next.own(&epoch_2).await;
+    let (next, epoch_2) = successor_from(vec![first, trailer]).await;
 
     let short = next.get(&epoch_2, b"short").await.unwrap();
     assert_eq!((short.age_ms, short.remaining_ttl_ms), (3000, Some(7000)));
@@ -90,10 +83,7 @@ async fn time_that_a_chunk_waits_for_the_rest_is_subtracted_from_the_time_to_liv
 #[tokio::test]
 async fn an_incomplete_or_corrupt_snapshot_is_rejected_and_existing_data_stays() {
     let (_, chunks) = handed_off(20).await;
-    let next = node();
-    let epoch_2 = grant(0, 2);
-
-    next.own(&epoch_2).await;
+    let (next, epoch_2) = node().owning(grant(0, 2)).await;
     next.set(&epoch_2, b"mine", b"1", None).await;
 
     let mut damaged: Vec<(String, Vec<Bytes>)> = vec![("none".into(), Vec::new())];
@@ -137,9 +127,7 @@ async fn an_incomplete_or_corrupt_snapshot_is_rejected_and_existing_data_stays()
 
 #[tokio::test]
 async fn an_empty_partition_has_a_snapshot_too_and_an_entry_over_the_chunk_size_gets_its_own_chunk() {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
 
     let chunks = snapshot(&node, &epoch_1).await;
     assert_eq!(chunks.len(), 1);
@@ -240,9 +228,7 @@ fn the_wait_for_a_blocking_thread_is_subtracted_from_the_ttl() {
 
 /// Returns an owner in epoch 1 with the keys `flushed` and `pending`. The backing database lacks the latter.
 async fn owner_with_a_pending_write() -> Node {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
     node.set(&epoch_1, b"flushed", b"1", None).await;
 
     let version = node.set(&epoch_1, b"pending", b"2", None).await;
@@ -255,20 +241,14 @@ async fn owner_with_a_pending_write() -> Node {
 #[tokio::test]
 async fn a_handoff_with_pending_writes_keeps_every_entry_except_theirs() {
     let chunks = snapshot(&owner_with_a_pending_write().await, &grant(0, 1)).await;
-    let next = node();
-    let epoch_2 = grant(0, 2);
-
-    next.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
-    next.own(&epoch_2).await;
+    let (next, epoch_2) = successor_from(chunks).await;
     assert_eq!(next.get(&epoch_2, b"flushed").await.unwrap().value, b"1");
     assert_eq!(next.get(&epoch_2, b"pending").await, None, "the database will never have this value");
 }
 
 #[tokio::test]
 async fn the_retry_of_a_write_abandoned_in_a_handoff_has_an_unknown_outcome() {
-    let owner = node();
-    let epoch_1 = grant(0, 1);
-    owner.own(&epoch_1).await;
+    let (owner, epoch_1) = node().owning(grant(0, 1)).await;
 
     let write = |node: &Node, key: &[u8], again| {
         let id = crate::types::RequestId::named(b"id", "set", key).unwrap();
@@ -303,9 +283,7 @@ async fn full_syncs_and_files_carry_pending_writes_and_their_entries() {
 
     for chunks in [synced, saved] as [Vec<Bytes>; 2] {
         let replica = node();
-        for chunk in chunks {
-            replica.cache.copy_chunk(epoch_1.partition, chunk, Duration::ZERO).unwrap();
-        }
+        replica.apply_chunks(chunks, Duration::ZERO);
 
         assert_eq!(replica.cache.store.partition(epoch_1.partition).unwrap().read().outbox.len(), 1);
         assert!(replica.cache.store.local_version(epoch_1.partition, b"pending").is_some());

@@ -49,9 +49,7 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
 
 #[tokio::test]
 async fn owned_entries_yield_to_the_share_of_the_ring_only_once_a_write_needs_room() {
-    let node = node_with_memory(BOUND_BYTES);
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node_with_memory(BOUND_BYTES).owning(grant(0, 1)).await;
     fill(&node, &grant).await;
     node.sweep(10);
     let entries = node.cache.stats().entries;
@@ -67,9 +65,7 @@ async fn owned_entries_yield_to_the_share_of_the_ring_only_once_a_write_needs_ro
 
 #[tokio::test]
 async fn entries_yield_to_replication_logs_that_cannot_shrink() {
-    let node = node_with_memory(BOUND_BYTES);
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node_with_memory(BOUND_BYTES).owning(grant(0, 1)).await;
     fill(&node, &grant).await;
 
     for (required_mib, capacity_mib) in [(8, 8), (11, 5), (100, 4), (0, 8)] {
@@ -110,10 +106,7 @@ impl ChangeLog for LaggingLog {
 #[tokio::test(start_paused = true)]
 async fn lagging_replicas_delay_a_write_briefly_and_never_a_read() {
     let log = Arc::new(LaggingLog { inner: FakeChangeLog::new(2, 2), is_lagging: AtomicBool::new(false) });
-    let node = node();
-    let grant = grant(0, 1).with_log(log.clone());
-
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1).with_log(log.clone())).await;
     assert!(node.set(&grant, b"k", b"1", None).now_or_never().is_some(), "an eventual write does not wait");
 
     log.is_lagging.store(true, Ordering::Relaxed);

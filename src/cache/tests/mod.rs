@@ -57,6 +57,14 @@ fn node() -> Node {
     node_with_memory(16 << 20)
 }
 
+/// A node that has restored partition 0 from a handoff, and owns it in epoch 2.
+async fn successor_from(chunks: Vec<Bytes>) -> (Node, Grant) {
+    let node = node();
+    node.cache.restore(&grant(0, 2), chunks, Duration::ZERO).await.unwrap();
+
+    node.owning(grant(0, 2)).await
+}
+
 pub(super) fn grant(partition: u16, epoch: u64) -> Grant {
     let token = FencingToken {
         ring: Uuid::from_u128(1),
@@ -81,6 +89,19 @@ fn request(operation: &str, key: &[u8], payload: Bytes, form: Form) -> Request {
 impl Node {
     async fn own(&self, grant: &Grant) {
         self.cache.on_own(std::slice::from_ref(grant)).await.unwrap();
+    }
+
+    async fn owning(self, grant: Grant) -> (Self, Grant) {
+        self.own(&grant).await;
+
+        (self, grant)
+    }
+
+    /// Applies the chunks of a full sync to partition 0.
+    fn apply_chunks(&self, chunks: Vec<Bytes>, age: Duration) {
+        for chunk in chunks {
+            self.cache.copy_chunk(PartitionId::new(0), chunk, age).unwrap();
+        }
     }
 
     fn sweep(&self, max_entries: usize) -> usize {

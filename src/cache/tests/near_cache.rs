@@ -80,6 +80,15 @@ impl TwoClients {
         Self { near, direct, owner }
     }
 
+    /// `KEY` has the value 1, and is in the near cache.
+    async fn with_cached_key() -> Self {
+        let clients = Self::new(1 << 20).await;
+        clients.direct.set(KEY, json("1"), None).await.unwrap();
+        clients.warm().await;
+
+        clients
+    }
+
     /// Advances both the manual clock and tokio's timers.
     async fn advance(&self, span: Duration) {
         for _ in 0..span.as_millis() / 10 {
@@ -114,9 +123,7 @@ fn json(text: &'static str) -> Bytes {
 
 #[tokio::test(start_paused = true)]
 async fn repeated_reads_are_local_and_other_writes_are_seen_within_the_bound() {
-    let clients = TwoClients::new(1 << 20).await;
-    clients.direct.set(KEY, json("1"), None).await.unwrap();
-    clients.warm().await;
+    let clients = TwoClients::with_cached_key().await;
 
     for _ in 0..100 {
         assert_eq!(clients.read().await.as_deref(), Some(&b"1"[..]));
@@ -158,9 +165,7 @@ async fn a_client_reads_its_own_writes_of_every_kind() {
 
 #[tokio::test(start_paused = true)]
 async fn a_read_is_never_older_than_an_earlier_read_or_notification() {
-    let clients = TwoClients::new(1 << 20).await;
-    clients.direct.set(KEY, json("1"), None).await.unwrap();
-    clients.warm().await;
+    let clients = TwoClients::with_cached_key().await;
     clients.direct.set(KEY, json("2"), None).await.unwrap();
     clients.near.clone().with_consistency(Consistency::Quorum).get(KEY).await.unwrap();
     assert_eq!(clients.read().await.as_deref(), Some(&b"2"[..]));
@@ -175,9 +180,7 @@ async fn a_read_is_never_older_than_an_earlier_read_or_notification() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_misses_send_one_read_to_the_owner() {
-    let clients = TwoClients::new(1 << 20).await;
-    clients.direct.set(KEY, json("1"), None).await.unwrap();
-    clients.warm().await;
+    let clients = TwoClients::with_cached_key().await;
     clients.near.set(KEY, json("2"), None).await.unwrap();
     *clients.owner.request_delay.lock().unwrap() = Duration::from_millis(5);
 
@@ -188,9 +191,7 @@ async fn concurrent_misses_send_one_read_to_the_owner() {
 
 #[tokio::test(start_paused = true)]
 async fn a_key_in_use_is_refreshed_in_the_background() {
-    let clients = TwoClients::new(1 << 20).await;
-    clients.direct.set(KEY, json("1"), None).await.unwrap();
-    clients.warm().await;
+    let clients = TwoClients::with_cached_key().await;
     *clients.owner.request_delay.lock().unwrap() = Duration::from_millis(100);
 
     for _ in 0..300 {
@@ -224,9 +225,7 @@ async fn a_cached_entry_ages_and_expires_on_time() {
 /// Overwrites the entry just after the owner has executed a poll whose response is delayed by `poll_delay`. Returns the
 /// staleness that the cached read then reports.
 async fn reported_staleness_after_overwrite(poll_delay: Duration) -> Duration {
-    let clients = TwoClients::new(1 << 20).await;
-    clients.direct.set(KEY, json("1"), None).await.unwrap();
-    clients.warm().await;
+    let clients = TwoClients::with_cached_key().await;
     *clients.owner.response_delay.lock().unwrap() = poll_delay;
     clients.owner.calls.lock().unwrap().clear();
 
@@ -257,9 +256,7 @@ async fn a_late_poll_response_does_not_understate_staleness() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_at_a_higher_level_or_from_the_owner_bypass_the_near_cache() {
-    let clients = TwoClients::new(1 << 20).await;
-    clients.direct.set(KEY, json("1"), None).await.unwrap();
-    clients.warm().await;
+    let clients = TwoClients::with_cached_key().await;
     clients.near.clone().with_reads_from(crate::types::ReadFrom::Owner).get(KEY).await.unwrap();
     assert_eq!(clients.take_owner_reads(), 1);
 

@@ -6,9 +6,7 @@ use super::*;
 
 #[tokio::test]
 async fn plain_requests_get_the_documented_json() {
-    let node = node();
-    let grant = grant(3, 7);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(3, 7)).await;
 
     let get = r#"{"key":"user:1"}"#;
     assert_eq!(node.plain(&grant, "get", "user:1", get).await.unwrap(), r#"{"found":false,"node":"node-1"}"#);
@@ -28,9 +26,7 @@ async fn plain_requests_get_the_documented_json() {
 
 #[tokio::test]
 async fn an_expired_entry_is_invisible_at_once_and_swept_and_counted_once() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     node.set(&grant, b"short", b"1", Some(1000)).await;
     node.set(&grant, b"long", b"2", Some(5000)).await;
     node.set(&grant, b"forever", b"3", None).await;
@@ -69,9 +65,7 @@ async fn a_sweep_respects_its_limit_and_resumes_in_the_next_partition() {
 
 #[tokio::test]
 async fn an_expired_entry_is_not_deleted_and_writing_over_it_counts_it_as_expired() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     node.set(&grant, b"a", b"1", Some(10)).await;
     node.set(&grant, b"b", b"1", Some(10)).await;
     node.clock.advance(Duration::from_millis(10));
@@ -85,9 +79,7 @@ async fn an_expired_entry_is_not_deleted_and_writing_over_it_counts_it_as_expire
 
 #[tokio::test]
 async fn writes_are_numbered_per_epoch_and_a_repeated_on_own_keeps_the_sequence() {
-    let node = node();
-    let epoch_5 = grant(0, 5);
-    node.own(&epoch_5).await;
+    let (node, epoch_5) = node().owning(grant(0, 5)).await;
     assert_eq!(node.set(&epoch_5, b"a", b"1", None).await, version(5, 1));
     assert_eq!(node.delete(&epoch_5, b"x").await, (false, version(5, 2)));
 
@@ -115,9 +107,7 @@ async fn requests_for_a_partition_or_epoch_that_is_not_held_are_unavailable_and_
 
 #[tokio::test]
 async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
-    let node = node_with_memory(200_000);
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node_with_memory(200_000).owning(grant(0, 1)).await;
 
     let long_key = [b'k'; 1025];
     let large = json_string(100_001);
@@ -158,9 +148,7 @@ async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
 
 #[tokio::test]
 async fn reads_are_counted_as_hits_and_misses() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     assert_eq!(node.cache.stats().hit_rate, 0.0);
 
     node.set(&grant, b"k", b"1", None).await;
@@ -177,9 +165,7 @@ async fn reads_are_counted_as_hits_and_misses() {
 
 #[tokio::test]
 async fn a_ttl_out_of_range_is_reported_under_the_name_of_its_field() {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
 
     for (operation, field) in [("incr", "ttl"), ("incr", "new_ttl"), ("get-or-load", "refresh")] {
         let rejected =

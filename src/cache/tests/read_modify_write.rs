@@ -28,9 +28,7 @@ impl Node {
 
 #[tokio::test]
 async fn an_absent_or_expired_entry_counts_as_zero_and_the_sum_is_an_entry_like_any_other() {
-    let node = node();
-    let grant = grant(0, 3);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 3)).await;
     assert_eq!(node.increment(&grant, b"n", 5).await.unwrap(), (5, version(3, 1)));
     assert_eq!(node.increment(&grant, b"n", -7).await.unwrap(), (-2, version(3, 2)));
     assert_eq!(node.get(&grant, b"n").await.unwrap().value, b"-2");
@@ -47,9 +45,7 @@ async fn an_absent_or_expired_entry_counts_as_zero_and_the_sum_is_an_entry_like_
 
 #[tokio::test]
 async fn an_increment_keeps_the_time_to_live_unless_it_gives_another() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     node.set(&grant, b"n", b"1", Some(1000)).await;
     node.clock.advance(Duration::from_millis(400));
     node.increment(&grant, b"n", 1).await.unwrap();
@@ -67,9 +63,7 @@ async fn an_increment_keeps_the_time_to_live_unless_it_gives_another() {
 
 #[tokio::test]
 async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     for (value, by, expected_text) in [
         ("1.5", 1, "needs an integer"),
@@ -100,9 +94,7 @@ async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
 
 #[tokio::test]
 async fn a_number_in_a_json_string_is_incremented_and_stays_a_string() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     node.set(&grant, b"n", br#""5""#, None).await;
     assert_eq!(node.increment(&grant, b"n", 1).await.unwrap().0, 6);
     assert_eq!(node.get(&grant, b"n").await.unwrap().value, br#""6""#);
@@ -110,9 +102,7 @@ async fn a_number_in_a_json_string_is_incremented_and_stays_a_string() {
 
 #[tokio::test]
 async fn fractions_add_exactly_and_a_new_counter_can_have_its_own_ttl() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     let add = async |by: &str| node.plain(&grant, "incr", "n", &format!(r#"{{"by":{by},"new_ttl":60}}"#)).await;
     assert!(add("0.1").await.unwrap().contains(r#""value":0.1,"#));
@@ -130,9 +120,7 @@ async fn fractions_add_exactly_and_a_new_counter_can_have_its_own_ttl() {
 
 #[tokio::test]
 async fn append_merge_get_and_set_and_take_return_the_documented_responses() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     let version = |number: u32| format!(r#""node":"node-1","version":"1.{number}"}}"#);
     let stored = |number| format!(r#"{{"success":true,{}"#, version(number));
@@ -177,9 +165,7 @@ async fn append_merge_get_and_set_and_take_return_the_documented_responses() {
 
 #[tokio::test]
 async fn a_value_that_grows_over_the_limit_is_rejected() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     node.set(&grant, b"k", &json_string(60_000), None).await;
 
     let more = String::from_utf8(json_string(60_000)).unwrap();
@@ -189,9 +175,7 @@ async fn a_value_that_grows_over_the_limit_is_rejected() {
 
 #[tokio::test]
 async fn get_or_set_returns_an_existing_entry_and_stores_only_if_absent() {
-    let node = node();
-    let grant = grant(0, 2);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 2)).await;
 
     let body = |value: &str| format!(r#"{{"key":"k","value":{value},"ttl":1}}"#);
     let first = node.plain(&grant, "get-or-set", "k", &body("[1]")).await.unwrap();
@@ -212,10 +196,7 @@ async fn get_or_set_returns_an_existing_entry_and_stores_only_if_absent() {
 #[tokio::test]
 async fn replicas_receive_the_sum_and_nothing_for_reads() {
     let log = FakeChangeLog::new(1, 3);
-    let node = node();
-    let grant = grant(0, 1).with_log(log.clone());
-
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1).with_log(log.clone())).await;
     node.increment(&grant, b"n", 4).await.unwrap();
     node.native(&grant, b"n", &Command::Increment { by: 3, ttl_ms: Some(9) }).await.unwrap();
 

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::cache::NOT_ENOUGH_REPLICAS;
+use crate::cache::model::consistency::await_replication;
 use crate::cache::protocol::native::encode_command;
 use crate::replica::ReplicatedChange;
 use crate::service::{ChangeLog, NotCommitted, Release, ReplicationState};
@@ -62,11 +63,7 @@ impl ChangeLog for FakeChangeLog {
 const PARTITION: PartitionId = PartitionId::new(0);
 
 async fn owner(epoch: u64, log: &Arc<FakeChangeLog>) -> (Node, Grant) {
-    let node = node();
-    let grant = grant(0, epoch).with_log(log.clone());
-    node.own(&grant).await;
-
-    (node, grant)
+    node().owning(grant(0, epoch).with_log(log.clone())).await
 }
 
 async fn contents(node: &Node, grant: &Grant, keys: u32) -> Vec<Option<(Vec<u8>, Version)>> {
@@ -328,12 +325,7 @@ async fn a_level_not_reached_after_execution_is_an_unknown_outcome() {
     let shrunk_log = FakeChangeLog::new(2, 3);
     shrunk_log.commit(version(1, 1));
 
-    let result = crate::cache::model::consistency::await_replication(
-        &epoch_1.with_log(shrunk_log),
-        Consistency::Strong,
-        version(1, 1),
-    )
-    .await;
+    let result = await_replication(&epoch_1.with_log(shrunk_log), Consistency::Strong, version(1, 1)).await;
 
     let error = result.unwrap_err();
     assert_eq!(error.code, "unknown");
@@ -366,9 +358,7 @@ async fn plain_clients_name_a_consistency_in_a_field() {
 
 #[tokio::test]
 async fn a_comparison_waits_while_two_scans_are_running() {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
 
     let process = crate::types::Process::real();
     let start_scan = || {

@@ -34,9 +34,7 @@ impl Node {
 
 #[tokio::test]
 async fn an_invalidation_is_immediate_and_spares_later_writes() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
 
     for n in 0..1000 {
         let stored = [b"\x1feven".to_vec(), format!("\x1fn:{}", n % 10).into_bytes()].concat();
@@ -81,10 +79,7 @@ async fn an_invalidation_is_immediate_and_spares_later_writes() {
 #[tokio::test]
 async fn invalidations_reach_replicas_and_the_next_owner() {
     let log = FakeChangeLog::new(2, 2);
-    let node = node();
-    let epoch_1 = grant(0, 1).with_log(log.clone());
-
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1).with_log(log.clone())).await;
 
     for key in [b"a:1", b"a:2", b"b:1"] {
         node.set(&epoch_1, key, b"1", None).await;
@@ -119,10 +114,7 @@ async fn invalidations_reach_replicas_and_the_next_owner() {
 #[tokio::test]
 async fn an_invalidated_entry_that_reaches_a_replica_late_stays_invalid() {
     let log = FakeChangeLog::new(2, 2);
-    let node = node();
-    let epoch_1 = grant(0, 1).with_log(log.clone());
-
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1).with_log(log.clone())).await;
     node.set(&epoch_1, b"a", b"1", None).await;
 
     let chunks: Vec<Bytes> =
@@ -143,9 +135,7 @@ async fn an_invalidated_entry_that_reaches_a_replica_late_stays_invalid() {
 
 #[tokio::test]
 async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
+    let (node, epoch_1) = node().owning(grant(0, 1)).await;
 
     for n in 0..500 {
         node.set(&epoch_1, format!("key:{n}").as_bytes(), b"1", None).await;
@@ -158,11 +148,7 @@ async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
     let (second, next) = node.list(&epoch_1, next, 200).await;
     let chunks =
         futures::TryStreamExt::try_collect(node.cache.snapshot(&epoch_1, 16_384).await.unwrap()).await.unwrap();
-    let next_owner = super::node();
-    let epoch_2 = grant(0, 2);
-
-    next_owner.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
-    next_owner.own(&epoch_2).await;
+    let (next_owner, epoch_2) = successor_from(chunks).await;
 
     let (third, end) = next_owner.list(&epoch_2, next, 200).await;
     let mut all: Vec<_> = [first, second, third].concat().into_iter().filter(|key| key != b"new").collect();
@@ -192,9 +178,7 @@ async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
         }
     }
 
-    let node = node();
-    let grant = grant(0, 1).with_log(Arc::new(OutdatedMemberLog));
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1).with_log(Arc::new(OutdatedMemberLog))).await;
 
     for (key, command) in [(&b"k"[..], tagged(b"1", b"\x1ftag")), (b"", Command::Invalidate(Selector::All))] {
         let rejected = node.native(&grant, key, &command).await.unwrap_err();
@@ -207,9 +191,7 @@ async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
 
 #[tokio::test]
 async fn merge_keeps_the_tags_of_json_that_was_stored_as_a_form() {
-    let node = node();
-    let grant = grant(0, 1);
-    node.own(&grant).await;
+    let (node, grant) = node().owning(grant(0, 1)).await;
     node.native(&grant, b"cart", &tagged(br#"{"a":1}"#, b"application/x-www-form-urlencoded\x1fshop")).await.unwrap();
 
     let merge = Command::Merge { value: br#"{"b":2}"#, content_type: b"", ttl_ms: None, condition: Condition::NONE };

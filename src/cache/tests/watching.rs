@@ -9,9 +9,7 @@ use crate::cache::engine::writes;
 #[tokio::test]
 async fn the_rejection_of_a_write_is_reported_even_if_the_key_has_no_entry() {
     for entry in [None, Some((&b"1"[..], &b""[..]))] {
-        let owner = node();
-        let epoch_1 = grant(0, 1);
-        owner.own(&epoch_1).await;
+        let (owner, epoch_1) = node().owning(grant(0, 1)).await;
 
         let store = &owner.cache.store;
         let written = owner.set(&epoch_1, b"other", b"1", None).await;
@@ -34,9 +32,7 @@ async fn the_rejection_of_a_write_is_reported_even_if_the_key_has_no_entry() {
 
 #[tokio::test]
 async fn an_owner_without_a_lease_reports_a_gap_instead_of_an_expiry() {
-    let owner = node();
-    let without_lease = grant(0, 1);
-    owner.own(&without_lease).await;
+    let (owner, without_lease) = node().owning(grant(0, 1)).await;
 
     let feed = &owner.cache.store.feed;
     feed.watch_expiry();

@@ -465,7 +465,7 @@ mod tests {
     use crate::node::base::replica_bounds;
     use crate::ring::Timing;
     use crate::rpc::mem::MemSwitch;
-    use crate::service::{BoxError, CopyChunks, Grant, Release, Request, ServiceError};
+    use crate::service::{BoxError, CopyChunks, Grant, Request, ServiceError};
     use crate::types::{ManualClock, NodeName, PartitionCount, Process, RandomSource, RingName};
 
     const PARTITION: PartitionId = PartitionId::new(0);
@@ -475,14 +475,6 @@ mod tests {
 
     #[async_trait::async_trait]
     impl Service for ChunkList {
-        async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
-            Ok(())
-        }
-
-        async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
-            Ok(())
-        }
-
         async fn handle(&self, _: &Grant, _: Request) -> Result<Bytes, ServiceError> {
             Ok(Bytes::new())
         }

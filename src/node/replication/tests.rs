@@ -34,7 +34,7 @@ use crate::ring::{CopySet, OpId, Timing};
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Message, Subscription};
-use crate::service::{BoxError, ChangeLog, Form, Gate, Grant, Release, Request, Service, ServiceError, Validity};
+use crate::service::{BoxError, ChangeLog, Form, Gate, Grant, Request, Service, ServiceError, Validity};
 use crate::types::{
     Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, PartitionId,
     Process, RingName, Time, Version,
@@ -50,6 +50,11 @@ fn id(name: &str) -> NodeId {
 
 fn version(epoch: u64, sequence: u64) -> Version {
     Version { epoch: Epoch::new(epoch), sequence }
+}
+
+/// A write of epoch 1.
+fn change(sequence: u64, body_bytes: usize) -> ReplicatedChange {
+    ReplicatedChange { version: version(1, sequence), made: Time::ZERO, body: vec![0; body_bytes].into() }
 }
 
 fn grant(epoch: u64) -> Grant {
@@ -143,14 +148,6 @@ impl PanickingService {
 
 #[async_trait::async_trait]
 impl Service for PanickingService {
-    async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
-        Ok(())
-    }
-
-    async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
-        Ok(())
-    }
-
     async fn handle(&self, _: &Grant, _: Request) -> Result<Bytes, ServiceError> {
         Ok(Bytes::new())
     }
@@ -289,11 +286,10 @@ async fn leading_at_a_stale_epoch_leaves_replica_and_promise_unchanged() {
 
 #[tokio::test]
 async fn request_is_not_acknowledged_if_the_service_panics() {
-    let change = |sequence| ReplicatedChange { version: version(1, sequence), made: Time::ZERO, body: Bytes::new() };
     let manager = node(PanickingService::panicking_in("copy_changes"));
     full_sync_empty(&manager, 1, version(1, 0));
 
-    let writes = append(1, 2, version(1, 0), vec![change(1)]);
+    let writes = append(1, 2, version(1, 0), vec![change(1, 0)]);
     for _ in 0..2 {
         assert_eq!(
             manager.respond(PARTITION, writes.clone()),
@@ -305,10 +301,8 @@ async fn request_is_not_acknowledged_if_the_service_panics() {
     let manager = node(PanickingService::panicking_in("copy_chunk"));
     let epoch = Epoch::new(1);
     let stream = 1;
-    assert_eq!(
-        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) }),
-        ReplicationResponse::Accepted
-    );
+    let begin = ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) };
+    assert_eq!(manager.respond(PARTITION, begin.clone()), ReplicationResponse::Accepted);
 
     let chunk = ReplicationRequest::chunk(epoch, stream, 0, Duration::ZERO, Bytes::new());
     assert_eq!(manager.respond(PARTITION, chunk), ReplicationResponse::Elsewhere { at: None });
@@ -318,10 +312,7 @@ async fn request_is_not_acknowledged_if_the_service_panics() {
     ));
 
     let manager = node(PanickingService::panicking_in("clear"));
-    assert_eq!(
-        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) }),
-        ReplicationResponse::Elsewhere { at: None }
-    );
+    assert_eq!(manager.respond(PARTITION, begin.clone()), ReplicationResponse::Elsewhere { at: None });
 }
 
 #[tokio::test]
@@ -356,7 +347,7 @@ async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
 
     let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     for sequence in 1..=1000 {
-        log.append(ReplicatedChange { version: version(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
+        log.append(change(sequence, 1000));
     }
 
     let leader = node.lead(&grant(2), InitialState::Replica).unwrap();
@@ -416,11 +407,7 @@ async fn catch_up_messages_fit_the_server_payload_limit() {
 
         let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         for sequence in 1..=1000 {
-            log.append(ReplicatedChange {
-                version: version(1, sequence),
-                made: Time::ZERO,
-                body: vec![0; body_bytes].into(),
-            });
+            log.append(change(sequence, body_bytes));
         }
 
         let mut acknowledged = version(1, 100);
@@ -496,7 +483,7 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
     };
 
     set(1, &["me", "one", "two"], None);
-    log.append(ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() });
+    log.append(change(1, 0));
 
     // Two of four nodes drain.
     set(2, &["me", "one", "two"], Some(&["me", "new"]));
@@ -591,8 +578,7 @@ async fn a_disk_sync_request_changes_nothing_and_waits_for_the_log_of_the_follow
     follower.wal = Some(Arc::clone(&wal));
     full_sync_empty(&follower, 1, version(1, 0));
 
-    let change = ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() };
-    follower.respond(PARTITION, append(1, 2, version(1, 0), vec![change]));
+    follower.respond(PARTITION, append(1, 2, version(1, 0), vec![change(1, 0)]));
     assert_eq!(follower.respond(PARTITION, disk_sync_request(Epoch::new(1))), ReplicationResponse::Fetched(Vec::new()));
     assert_eq!(replica_version(&follower), Some(version(1, 1)));
 
@@ -784,8 +770,7 @@ async fn the_log_budget_learns_that_a_follower_has_caught_up_however_little_it_l
     let leader = node.lead(&grant(1), InitialState::None).unwrap();
     leader.set_survivors(std::iter::once(id("other")).collect());
 
-    let change = ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() };
-    LeaderChangeLog(Arc::clone(&leader)).append(change);
+    LeaderChangeLog(Arc::clone(&leader)).append(change(1, 0));
 
     let ScheduledSend { to, number, .. } = due(&leader).remove(0);
     leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::At(version(1, 1))));
@@ -820,7 +805,7 @@ async fn a_crashed_follower_delays_eventual_writes_only_until_another_has_them()
     let leader = node.lead(&grant(1), InitialState::None).unwrap();
     leader.set_survivors([id("crashed"), id("healthy")].into());
     let log = LeaderChangeLog(Arc::clone(&leader));
-    log.append(ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: vec![0; 1 << 20].into() });
+    log.append(change(1, 1 << 20));
     let mut replicated = log.before_acknowledgement().unwrap();
     let [crashed, healthy] = <[_; 2]>::try_from(due(&leader)).unwrap();
 

@@ -43,8 +43,6 @@ pub use client::selection::{HotKey, KeysPage, Selection};
 pub use client::watch::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
 pub use model::condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
 pub use model::content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
-#[cfg(feature = "http")]
-pub(crate) use model::limits::named_ttl_from_text;
 pub use model::limits::{
     Limits, MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds,
 };
@@ -65,33 +63,26 @@ pub use crate::types::{Version, VersionError};
 
 // For the HTTP front end and the command line.
 #[cfg(feature = "cli")]
-pub(crate) use client::backup::{CacheBackupClient, ExportPage, ImportWrite, ImportedEntry, ImportedValue};
+pub(crate) use self::{
+    client::backup::{CacheBackupClient, ExportPage, ImportWrite, ImportedEntry, ImportedValue},
+    client::load::replace_loaded,
+    model::encoding::strip_bom,
+    protocol::backup::{Census, ExportedEntry, Tenure},
+    protocol::store_labels::DatabaseKeys,
+    service::export::export_entries,
+};
 #[cfg(feature = "http")]
-pub(crate) use client::decode::{decode_inspect_reply, decode_response};
-#[cfg(feature = "cli")]
-pub(crate) use client::load::replace_loaded;
-#[cfg(feature = "http")]
-pub(crate) use client::local::{after_local_attempt, fresh_ttl, get_local, put_local};
-#[cfg(feature = "http")]
-pub(crate) use client::near::NearListener;
-#[cfg(feature = "http")]
-pub(crate) use client::near::entries::NearStats;
-#[cfg(feature = "http")]
-pub(crate) use client::{batch, selection_params};
-#[cfg(feature = "cli")]
-pub(crate) use model::encoding::strip_bom;
-#[cfg(feature = "http")]
-pub(crate) use model::limits::MAX_PERMIT;
-#[cfg(feature = "http")]
-pub(crate) use model::{content_type, merge, number, tags};
-#[cfg(feature = "cli")]
-pub(crate) use protocol::backup::{Census, ExportedEntry, Tenure};
-#[cfg(feature = "cli")]
-pub(crate) use protocol::store_labels::DatabaseKeys;
-#[cfg(feature = "http")]
-pub(crate) use protocol::{command, fields, json, misnamed_fields, misspellings, table};
-#[cfg(feature = "cli")]
-pub(crate) use service::export::export_entries;
+pub(crate) use self::{
+    client::decode::{decode_inspect_reply, decode_response},
+    client::local::{after_local_attempt, fresh_ttl, get_local, put_local},
+    client::near::NearListener,
+    client::near::entries::NearStats,
+    client::{batch, selection_params},
+    model::limits::MAX_PERMIT,
+    model::limits::named_ttl_from_text,
+    model::{content_type, merge, number, tags},
+    protocol::{command, fields, json, misnamed_fields, misspellings, table},
+};
 
 #[doc(hidden)]
 #[allow(deprecated)]

@@ -82,43 +82,33 @@ mod turn;
 mod validation;
 mod watch;
 
-#[cfg(feature = "cli")]
-pub(crate) use backup::plan::{FileSummary, ImportPlan};
 #[cfg(all(feature = "cli", feature = "guard-switches"))]
 #[doc(hidden)]
 pub use backup::simulated::SimulatedBackup;
-#[cfg(feature = "cli")]
-pub(crate) use backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus};
-#[cfg(feature = "cli")]
-pub(crate) use builder::{DEDUP_WINDOWS, StateSettings};
 pub use builder::{Stateful, StatefulConsumer};
 pub use client::StateClient;
-#[cfg(feature = "cli")]
-pub(crate) use data::frozen::{KeyItem, SendItem};
-#[cfg(feature = "cli")]
-pub(crate) use data::imported::SourcePosition;
 pub use data::replies::request_id;
-#[cfg(feature = "cli")]
-pub(crate) use data::rows::{MessageId, OutgoingMessage};
-#[cfg(feature = "cli")]
-pub(crate) use data::timers::{NAMED_TIMERS_MAX, check_timer_name};
-#[cfg(feature = "cli")]
-pub(crate) use full_reply::{FULL_REPLIES, FullReply, with_headers};
 pub use handler::StateHandler;
-#[cfg(feature = "cli")]
-pub(crate) use handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
 pub use inspection::{KeyPage, KeyState, KeySummary};
 pub use report::{EventKind, KeyReport, TurnSummary, WaitingWork};
-#[cfg(feature = "cli")]
-pub(crate) use service::{STATE_KIND, StateService};
-#[cfg(feature = "cli")]
-pub(crate) use stats::StateStats;
 pub use turn::Turn;
-#[cfg(feature = "cli")]
-pub(crate) use turn::{RequestedSend, TimerUpdate, TurnEffects, Update};
 pub use watch::event::ReplyEvent;
-#[cfg(feature = "cli")]
-pub(crate) use watch::event::SharedEvent;
 pub use watch::hub::ReplyStream;
+
 #[cfg(feature = "cli")]
-pub(crate) use watch::wire::aligned_delay;
+pub(crate) use self::{
+    backup::plan::{FileSummary, ImportPlan},
+    backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus},
+    builder::{DEDUP_WINDOWS, StateSettings},
+    data::frozen::{KeyItem, SendItem},
+    data::imported::SourcePosition,
+    data::rows::{MessageId, OutgoingMessage},
+    data::timers::{NAMED_TIMERS_MAX, check_timer_name},
+    full_reply::{FULL_REPLIES, FullReply, with_headers},
+    handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
+    service::{STATE_KIND, StateService},
+    stats::StateStats,
+    turn::{RequestedSend, TimerUpdate, TurnEffects, Update},
+    watch::event::SharedEvent,
+    watch::wire::aligned_delay,
+};

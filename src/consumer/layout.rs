@@ -6,7 +6,7 @@ use crate::types::{PartitionCount, PartitionId};
 const KEY_TOKEN: &str = "{key}";
 
 /// Whether every subject that matches `inner` also matches `outer`.
-pub(super) fn covers(outer: &str, inner: &str) -> bool {
+pub(crate) fn covers(outer: &str, inner: &str) -> bool {
     let mut inner = inner.split('.');
     for token in outer.split('.') {
         match (token, inner.next()) {

@@ -5,7 +5,6 @@
 //! *shed*, so that other lanes can continue. A rewind reads them again.
 
 use std::collections::VecDeque;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +32,8 @@ struct Unfinished {
 }
 
 /// A message that keeps failing. Its JSON is part of the stored format.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("message {sequence} of key '{key}': {error}")]
 pub(super) struct BlockedMessage {
     pub(super) lane: LaneId,
     pub(super) sequence: u64,
@@ -41,12 +41,6 @@ pub(super) struct BlockedMessage {
     /// The start of the key.
     pub(super) key: String,
     pub(super) error: String,
-}
-
-impl fmt::Display for BlockedMessage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "message {} of key '{}': {}", self.sequence, self.key, self.error)
-    }
 }
 
 /// The last failed attempt of a message on this owner.

@@ -176,7 +176,7 @@ impl Leader {
         self.confirming.is_changing = members.pending.is_some();
 
         for node in members.in_sync.iter().chain(members.pending.iter().flatten()).chain(&members.learners) {
-            let peer = self.peers.entry(node.clone()).or_insert_with(Peer::new);
+            let peer = self.peers.entry(node.clone()).or_default();
             let was_member = peer.is_member();
             peer.in_sync = members.in_sync.contains(node);
             peer.pending = in_pending(node);

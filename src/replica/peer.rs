@@ -12,9 +12,10 @@ use crate::types::{NodeId, Time, Version};
 const STALLED_AFTER: Duration = Duration::from_millis(750);
 
 /// A follower's log position, as far as the owner knows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum PeerPosition {
     /// The follower has to be probed.
+    #[default]
     Unknown,
     /// The follower has acknowledged every write up to this version.
     At(Version),
@@ -34,7 +35,7 @@ pub(super) enum InFlightRequest {
 }
 
 /// One follower or learner.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Peer {
     /// In the recorded in-sync set.
     pub(super) in_sync: bool,
@@ -74,28 +75,6 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new() -> Self {
-        Self {
-            in_sync: false,
-            pending: false,
-            joining: false,
-            position: PeerPosition::Unknown,
-            catch_up_target: Version::default(),
-            in_flight: None,
-            not_before: Time::ZERO,
-            full_sync_not_before: Time::ZERO,
-            full_syncs: 0,
-            unacked_since: None,
-            last_acked_number: 0,
-            added_after_number: None,
-            silent: false,
-            stalled: false,
-            has_lost_message: false,
-            has_failed: false,
-            excused_until: Time::ZERO,
-        }
-    }
-
     pub(super) fn is_member(&self) -> bool {
         self.in_sync || self.pending
     }

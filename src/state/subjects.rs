@@ -2,7 +2,7 @@
 //! would keep it from being stored is checked beforehand.
 
 use super::data::rows::{MessageId, OutgoingMessage};
-use crate::consumer::is_literal_token;
+use crate::consumer::{covers, is_literal_token};
 use crate::service::Grant;
 use crate::types::RingName;
 
@@ -28,16 +28,7 @@ pub(super) fn matches_pattern(pattern: &str, subject: &str) -> bool {
         return false;
     }
 
-    let mut tokens = subject.split('.');
-    for expected in pattern.split('.') {
-        match tokens.next() {
-            Some(_) if expected == ">" => return true,
-            Some(token) if expected == "*" || expected == token => {}
-            _ => return false,
-        }
-    }
-
-    tokens.next().is_none()
+    covers(pattern, subject)
 }
 
 #[derive(Debug)]

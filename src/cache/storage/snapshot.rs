@@ -193,13 +193,6 @@ impl SnapshotWriter {
 
     fn of(partition: Arc<Partition>, unwritten: Vec<KeyDigest>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
         let started_at = clock.now();
-        let hash = Xxh3::new();
-        let chunks = 0;
-        let entries = 0;
-        let done = false;
-        let for_replica = false;
-        let pending = None;
-        let dedup = None;
 
         Self {
             partition,
@@ -207,16 +200,16 @@ impl SnapshotWriter {
             max_bytes,
             clock,
             started_at,
-            hash,
-            chunks,
-            entries,
-            done,
-            for_replica,
+            hash: Xxh3::new(),
+            chunks: 0,
+            entries: 0,
+            done: false,
+            for_replica: false,
             for_handoff: false,
             was_complete_at: None,
             marks_uses: true,
-            pending,
-            dedup,
+            pending: None,
+            dedup: None,
         }
     }
 

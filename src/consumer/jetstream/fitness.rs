@@ -2,8 +2,6 @@
 //!
 //! Any other setting is supported. The table is applied at startup, and again while a node runs.
 
-use std::fmt;
-
 use super::stream::{StreamInfo, shell_word};
 use crate::consumer::error::ConsumerError;
 use crate::types::PartitionCount;
@@ -33,16 +31,12 @@ pub(crate) enum Severity {
     Impossible,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}: {remedy}")]
 pub(crate) struct StreamFlaw {
     pub(crate) severity: Severity,
     problem: String,
     remedy: String,
-}
-
-impl fmt::Display for StreamFlaw {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.problem, self.remedy)
-    }
 }
 
 struct FitnessRule {

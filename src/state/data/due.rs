@@ -39,7 +39,7 @@ pub(in crate::state) enum AttemptQueue {
     Retries,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Postponement {
     due_at: Time,
     /// Of the latest attempt.
@@ -116,19 +116,8 @@ impl DueIndex {
             AttemptQueue::Retries => self.retries.pop_first()?,
         };
 
-        let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(Postponement {
-            due_at,
-            serial: 0,
-            until,
-            first_attempt_at: now,
-            failures: 0,
-            runs: 0,
-            has_run: false,
-            is_crowded_out: false,
-            is_running: true,
-            is_stalled: false,
-            last_error: None,
-        });
+        let first = Postponement { due_at, first_attempt_at: now, ..Postponement::default() };
+        let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(first);
 
         self.attempts_started += 1;
         postponement.serial = self.attempts_started;

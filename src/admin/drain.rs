@@ -30,31 +30,15 @@ const DEPARTED_MAX: usize = 32;
 const WATCH_LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Asks `node` to drain, and returns its progress once it has acknowledged.
-#[allow(clippy::disallowed_methods)] // This deadline only bounds a wait; no protocol decision depends on it.
 pub(super) async fn start(
     bucket: &RingBucket,
     bus: &dyn Bus,
     node: &NodeName,
     options: DrainOptions,
 ) -> Result<DrainSteps, AdminError> {
-    let StartedDrain { id, view, changes, response } = start_with_retries(bucket, bus, node, &options).await?;
-    let owned = view.owned_count(&id);
+    let (tracker, response) = start_with_retries(bucket, bus, node, &options).await?;
+    let owned = tracker.initially_owned;
     let acknowledged = DrainStep::Acknowledged { node: response.node, start: response.start, partitions: owned };
-    let limit = options.limit.min(WATCH_LIMIT_MAX);
-    let deadline = Instant::now() + limit;
-
-    let tracker = DrainTracker {
-        bucket: bucket.clone(),
-        id,
-        view,
-        changes,
-        initially_owned: owned,
-        last_reported: owned,
-        deadline,
-        limit,
-        has_reread: false,
-        finished: false,
-    };
 
     let later_steps = futures::stream::unfold(tracker, |mut tracker| async move {
         let step = tracker.next().await?;
@@ -64,21 +48,13 @@ pub(super) async fn start(
     Ok(futures::stream::once(std::future::ready(Ok(acknowledged))).chain(later_steps).boxed())
 }
 
-/// A drain that its node has acknowledged, with the ring's state from before the request.
-struct StartedDrain {
-    id: NodeId,
-    view: BucketView,
-    changes: BucketChanges,
-    response: DrainAnswer,
-}
-
 /// Checks and requests the drain, and does both again if another drain was approved in between.
 async fn start_with_retries(
     bucket: &RingBucket,
     bus: &dyn Bus,
     node: &NodeName,
     options: &DrainOptions,
-) -> Result<StartedDrain, AdminError> {
+) -> Result<(DrainTracker, DrainAnswer), AdminError> {
     for _ in 0..CHECKS_MAX {
         // Read before the view, which therefore shows the end of every drain that the record no longer lists.
         let mut approved = if options.force { None } else { Some(bucket.read_approved_drains().await?) };
@@ -105,7 +81,8 @@ async fn start_with_retries(
             None => {
                 let undecodable = |reason| AdminError::NoAnswer { node: node.clone(), reason };
                 let response = DrainAnswer::decode(&payload).map_err(undecodable)?;
-                return Ok(StartedDrain { id, view, changes, response });
+                let limit = options.limit.min(WATCH_LIMIT_MAX);
+                return Ok((DrainTracker::new(bucket.clone(), id, view, changes, limit), response));
             }
         }
     }
@@ -199,6 +176,24 @@ struct DrainTracker {
 }
 
 impl DrainTracker {
+    #[allow(clippy::disallowed_methods)] // This deadline only bounds a wait; no protocol decision depends on it.
+    fn new(bucket: RingBucket, id: NodeId, view: BucketView, changes: BucketChanges, limit: Duration) -> Self {
+        let owned = view.owned_count(&id);
+
+        Self {
+            bucket,
+            id,
+            view,
+            changes,
+            initially_owned: owned,
+            last_reported: owned,
+            deadline: Instant::now() + limit,
+            limit,
+            has_reread: false,
+            finished: false,
+        }
+    }
+
     async fn next(&mut self) -> Option<Result<DrainStep, AdminError>> {
         if self.finished {
             return None;
@@ -263,7 +258,6 @@ impl DrainTracker {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, clippy::disallowed_methods)]
 mod tests {
     use std::sync::Arc;
 
@@ -326,21 +320,7 @@ mod tests {
         let (key, record) = lease(&a, LeaseState::Left);
         let left = WatchItem::Change(entry(key, record, 9));
         let changes = futures::stream::iter([left]).chain(futures::stream::pending()).boxed();
-        let limit = Duration::from_secs(20);
-        let deadline = Instant::now() + limit;
-
-        let mut tracker = DrainTracker {
-            bucket,
-            id: a,
-            view,
-            changes,
-            initially_owned: 1,
-            last_reported: 1,
-            deadline,
-            limit,
-            has_reread: false,
-            finished: false,
-        };
+        let mut tracker = DrainTracker::new(bucket, a, view, changes, Duration::from_secs(20));
 
         let mut steps = Vec::new();
         while let Some(step) = tracker.next().await {

@@ -49,15 +49,14 @@ impl RingEventSource {
                 return None;
             }
 
-            let entries = match self.changes.next().await {
-                Some(WatchItem::Snapshot(entries)) => entries,
-                Some(WatchItem::Change(entry)) => vec![entry],
-                Some(WatchItem::Gap(_)) => Vec::new(),
-                Some(WatchItem::Reset(reason)) => {
+            let entries = match self.changes.next().await? {
+                WatchItem::Snapshot(entries) => entries,
+                WatchItem::Change(entry) => vec![entry],
+                WatchItem::Gap(_) => Vec::new(),
+                WatchItem::Reset(reason) => {
                     self.finished = true;
                     return Some(RingEvent::StoreReset { reason });
                 }
-                None => return None,
             };
 
             for entry in entries {

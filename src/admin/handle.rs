@@ -118,21 +118,6 @@ impl Admin {
         Ok(overview::overview(&self.bucket.ring, &view, &observation))
     }
 
-    /// Counts the owned partitions that have too few in-sync replicas for the ring's consistency level.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn below_consistency(&self) -> Result<usize, AdminError> {
-        Ok(overview::below_consistency(&self.bucket.read().await?))
-    }
-
-    /// The labels that the services of all members announce.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn service_labels(&self) -> Result<Vec<String>, AdminError> {
-        let view = self.bucket.read().await?;
-        let facts = view.members.values().map(crate::coord::MemberFacts::of);
-
-        Ok(facts.flat_map(|facts| facts.service_labels).collect())
-    }
-
     /// Stops assigning new partitions to a node. The node keeps its current ones.
     ///
     /// # Errors
@@ -279,13 +264,6 @@ impl Admin {
         Ok(self.bucket.read().await?.effective_config().default_ttl_ms.map(Duration::from_millis))
     }
 
-    /// The ring's unique ID, which identifies it to the databases that it writes to.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn ring_id(&self) -> Result<uuid::Uuid, AdminError> {
-        let meta = self.bucket.read().await?.meta;
-        meta.map(|meta| meta.nonce).ok_or_else(|| AdminError::Store("its 'meta' key is missing".to_owned()))
-    }
-
     /// Streams future changes, starting with [`RingEvent::Watching`](super::RingEvent::Watching).
     ///
     /// Changes to one key arrive in order. Changes to different keys arrive in the order observed, which may differ
@@ -332,54 +310,8 @@ impl Admin {
     /// # Errors
     /// [`AdminError::AlreadyMember`], or [`AdminError::Plan`] if the weight is zero.
     pub async fn plan_with(&self, node: &NodeName, zone: Option<&str>, weight: u32) -> Result<Preview, AdminError> {
-        preview::with_node(&self.bucket.read().await?, node, zone, weight)
-    }
-
-    /// The bytes that each node would hold if `node` left for good.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn project_without(&self, node: &NodeName) -> Result<Vec<super::NodeProjection>, AdminError> {
         let view = self.bucket.read().await?;
-        self.project(&view, &preview::other_members(&view, node)).await
-    }
-
-    /// The bytes that each node would hold if this one joined.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn project_with(
-        &self,
-        node: &NodeName,
-        zone: Option<&str>,
-        weight: u32,
-    ) -> Result<Vec<super::NodeProjection>, AdminError> {
-        let view = self.bucket.read().await?;
-        self.project(&view, &preview::members_with(&view, node, zone, weight)?).await
-    }
-
-    #[cfg(feature = "cli")]
-    async fn project(
-        &self,
-        view: &super::bucket_view::BucketView,
-        members: &[crate::coord::PlanMember],
-    ) -> Result<Vec<super::NodeProjection>, AdminError> {
-        let memory = node_reports::collect_memory(&*self.bus, &self.bucket, view).await;
-        if let Some(node) = memory.missing_node() {
-            tracing::warn!(%node, "memory is not projected, because a node did not report its entries");
-            return Ok(Vec::new());
-        }
-
-        Ok(super::projection::project(&memory.reports, &preview::planned_rows(view, members)?))
-    }
-
-    /// Explains why the other nodes lack the memory for `node`'s entries, if they do.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn memory_objection(
-        &self,
-        node: &NodeName,
-        is_for_good: bool,
-    ) -> Result<Option<String>, AdminError> {
-        let view = self.bucket.read().await?;
-        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await.reports;
-
-        super::projection::objection_to_stop(&view, &reports, node, is_for_good)
+        preview::preview(&view, &preview::members_with(&view, node, zone, weight)?)
     }
 
     /// Checks whether `node` can be stopped gracefully without rejecting a request or losing an entry. Call it between
@@ -437,5 +369,70 @@ impl Admin {
     #[doc(hidden)]
     pub async fn query_nodes(&self, overview: &Overview) -> NodeReports {
         node_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
+    }
+}
+
+#[cfg(feature = "cli")]
+impl Admin {
+    /// Counts the owned partitions that have too few in-sync replicas for the ring's consistency level.
+    pub(crate) async fn below_consistency(&self) -> Result<usize, AdminError> {
+        Ok(overview::below_consistency(&self.bucket.read().await?))
+    }
+
+    /// The labels that the services of all members announce.
+    pub(crate) async fn service_labels(&self) -> Result<Vec<String>, AdminError> {
+        let view = self.bucket.read().await?;
+        let facts = view.members.values().map(crate::coord::MemberFacts::of);
+
+        Ok(facts.flat_map(|facts| facts.service_labels).collect())
+    }
+
+    /// The ring's unique ID, which identifies it to the databases that it writes to.
+    pub(crate) async fn ring_id(&self) -> Result<uuid::Uuid, AdminError> {
+        let meta = self.bucket.read().await?.meta;
+        meta.map(|meta| meta.nonce).ok_or_else(|| AdminError::Store("its 'meta' key is missing".to_owned()))
+    }
+
+    /// The bytes that each node would hold if `node` left for good.
+    pub(crate) async fn project_without(&self, node: &NodeName) -> Result<Vec<super::NodeProjection>, AdminError> {
+        let view = self.bucket.read().await?;
+        self.project(&view, &preview::other_members(&view, node)).await
+    }
+
+    /// The bytes that each node would hold if this one joined.
+    pub(crate) async fn project_with(
+        &self,
+        node: &NodeName,
+        zone: Option<&str>,
+        weight: u32,
+    ) -> Result<Vec<super::NodeProjection>, AdminError> {
+        let view = self.bucket.read().await?;
+        self.project(&view, &preview::members_with(&view, node, zone, weight)?).await
+    }
+
+    async fn project(
+        &self,
+        view: &super::bucket_view::BucketView,
+        members: &[crate::coord::PlanMember],
+    ) -> Result<Vec<super::NodeProjection>, AdminError> {
+        let memory = node_reports::collect_memory(&*self.bus, &self.bucket, view).await;
+        if let Some(node) = memory.missing_node() {
+            tracing::warn!(%node, "memory is not projected, because a node did not report its entries");
+            return Ok(Vec::new());
+        }
+
+        Ok(super::projection::project(&memory.reports, &preview::planned_rows(view, members)?))
+    }
+
+    /// Explains why the other nodes lack the memory for `node`'s entries, if they do.
+    pub(crate) async fn memory_objection(
+        &self,
+        node: &NodeName,
+        is_for_good: bool,
+    ) -> Result<Option<String>, AdminError> {
+        let view = self.bucket.read().await?;
+        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await.reports;
+
+        super::projection::objection_to_stop(&view, &reports, node, is_for_good)
     }
 }

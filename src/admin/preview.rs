@@ -37,7 +37,7 @@ fn planned_rows_with(
 }
 
 /// Computes the plan for `members` and compares it with the current claims.
-fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminError> {
+pub(super) fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminError> {
     let rows = planned_rows(view, members)?;
     let live_members = view.live_members();
     let names = live_members.iter().chain(members).map(|member| &member.id.node);
@@ -132,29 +132,15 @@ pub(super) fn below_consistency_without(view: &BucketView, node: &NodeName) -> R
     let Some(needed) = replicas_needed(view) else { return Ok(Vec::new()) };
 
     let rows = planned_rows(view, &other_members(view, node))?;
-    Ok(view
-        .partitions()
-        .ids()
-        .zip(rows)
-        .filter(|(_, row)| row.len() < needed)
-        .map(|(partition, _)| partition)
-        .collect())
+    let too_few = view.partitions().ids().zip(rows).filter(|(_, row)| row.len() < needed);
+
+    Ok(too_few.map(|(partition, _)| partition).collect())
 }
 
 /// Previews the departure of a live node.
 pub(super) fn without_node(view: &BucketView, node: &NodeName) -> Result<Preview, AdminError> {
     live_node(view, node)?;
     preview(view, &other_members(view, node))
-}
-
-/// Previews the arrival of a new node.
-pub(super) fn with_node(
-    view: &BucketView,
-    node: &NodeName,
-    zone: Option<&str>,
-    weight: u32,
-) -> Result<Preview, AdminError> {
-    preview(view, &members_with(view, node, zone, weight)?)
 }
 
 /// The live members and a new one.

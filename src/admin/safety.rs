@@ -218,6 +218,11 @@ mod tests {
         NodeId { node: NodeName::new(name).unwrap(), incarnation: Incarnation { start: 1, id: Uuid::from_u128(7) } }
     }
 
+    fn meta(generation: u64) -> Meta {
+        let partitions = PartitionCount::new(1).unwrap();
+        Meta { nonce: Uuid::nil(), generation: Generation::new(generation), partitions, key_hash: KeyHash::default() }
+    }
+
     /// Live nodes `a` and `b`, both planned for partition 0, with `replicas` as its in-sync set.
     fn two_nodes(replicas: &[&str], replicates: bool) -> BucketView {
         let mut view = BucketView::default();
@@ -225,22 +230,15 @@ mod tests {
             let node = id(name).node;
             let incarnation = id(name).incarnation;
             let lease = Lease { incarnation, state: LeaseState::Live, beat: 1, lease_ms: 1000, resumed: None };
-            let zone = None;
-            let http = None;
-            let version = "0.1.0".to_owned();
-            let since = Revision(since);
-            let excluded = Vec::new();
-            let weight = 1;
-
             let member = Member {
                 incarnation,
-                since,
+                since: Revision(since),
                 state: MemberState::Active,
-                zone,
-                weight,
-                http,
-                version,
-                excluded,
+                zone: None,
+                weight: 1,
+                http: None,
+                version: "0.1.0".to_owned(),
+                excluded: Vec::new(),
                 replicates,
                 return_ms: 0,
             };
@@ -292,17 +290,11 @@ mod tests {
         let mut approved = crate::coord::ApprovedDrains { revision: Revision(1), nodes: vec![id("a")] };
         let mut current = two_nodes(&["b"], true);
         current.leases.get_mut(&id("a").node).unwrap().state = LeaseState::Left;
-        let meta = Meta {
-            nonce: Uuid::nil(),
-            generation: Generation::new(1),
-            partitions: PartitionCount::new(1).unwrap(),
-            key_hash: KeyHash::default(),
-        };
-        current.meta = Some(meta.clone());
+        current.meta = Some(meta(1));
         crate::admin::drain::approve(&mut approved, &mut current, &id("c")).unwrap();
 
         let mut lagging = two_nodes(&["b", "a"], true);
-        lagging.meta = Some(meta);
+        lagging.meta = Some(meta(1));
         let result = crate::admin::drain::approve(&mut approved, &mut lagging, &id("b"));
 
         assert!(matches!(result, Err(AdminError::NobodyElse { .. })), "{result:?}");
@@ -324,11 +316,7 @@ mod tests {
     fn restored_claims_and_owners_without_a_lease_are_orphaned() {
         let orphaned_and_owned = |generation, has_lease: bool| {
             let mut view = two_nodes(&["a", "b"], true);
-            let partitions = PartitionCount::new(1).unwrap();
-            let key_hash = KeyHash::default();
-
-            view.meta =
-                Some(Meta { nonce: Uuid::nil(), generation: Generation::new(generation), partitions, key_hash });
+            view.meta = Some(meta(generation));
             view.leases.retain(|node, _| has_lease || *node != id("a").node);
 
             let snapshot = overview(&RingName::new("r").unwrap(), &view, &LeaseObservation::default());

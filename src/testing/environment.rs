@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::clock::SimulatedClock;
 use super::faults::{FaultKind, StoreFaults};
-use super::observer::{Observed, ObservedWrite, OptionalObserver, StoreChange};
+use super::observer::{Observed, ObservedWrite, Observer, StoreChange};
 use super::store_connection::{DelayRange, StoreConnection};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Revision, Store, StoreError};
@@ -17,14 +17,13 @@ use crate::types::{Clock, Process, RandomSource};
 
 /// The simulated world outside the nodes. It applies their writes to the store, and decides which ones are delayed or
 /// fail.
-#[derive(Debug)]
 pub(super) struct SimEnvironment {
     pub(super) clock: SimulatedClock,
     pub(super) store: MemStore,
     /// Runs in-flight operations, which belong to no node.
     pub(super) process: Process,
     rng: RandomSource,
-    observer: OptionalObserver,
+    pub(super) observer: Option<Arc<dyn Observer>>,
     faults: Mutex<StoreFaults>,
     /// Whether JetStream is unresponsive: no write is acknowledged and watches stall.
     silent: AtomicBool,
@@ -49,7 +48,7 @@ impl SimEnvironment {
         clock: SimulatedClock,
         store: MemStore,
         rng: RandomSource,
-        observer: OptionalObserver,
+        observer: Option<Arc<dyn Observer>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             clock,
@@ -66,17 +65,9 @@ impl SimEnvironment {
     }
 
     pub(super) fn observe(&self, event: &Observed<'_>) {
-        if self.observer.0.is_some() {
-            self.observer.saw(self.clock.elapsed(), event);
+        if let Some(observer) = &self.observer {
+            observer.saw(self.clock.elapsed(), event);
         }
-    }
-
-    pub(super) fn observe_at(&self, at: Duration, event: &Observed<'_>) {
-        self.observer.saw(at, event);
-    }
-
-    pub(super) fn observer(&self) -> &OptionalObserver {
-        &self.observer
     }
 
     pub(super) fn fault_counts(&self) -> BTreeMap<FaultKind, u64> {

@@ -9,7 +9,6 @@ use super::member::{DATA, HEARTBEAT};
 use super::observer::{Observed, StoreChange};
 use super::ring::TestRing;
 use crate::coord::{Key, LeaseState, Record, Store};
-use crate::node::Ring;
 use crate::ring::StaleRecords;
 use crate::rpc::mem::{BusFaults, LinkShape};
 use crate::types::NodeName;
@@ -54,7 +53,7 @@ impl TestRing {
         }
 
         self.record_outage(link);
-        self.members().values_mut().for_each(|member| member.set_outage(link));
+        self.members().values_mut().for_each(|member| member.controls.set_outage(link));
     }
 
     /// Sets the range of this node's one-way delay to the store. Each delay is a random whole number of simulated
@@ -126,12 +125,7 @@ impl TestRing {
     /// nodes that have not been written for `max_age` (an hour in production). Returns the names of those nodes.
     #[doc(hidden)]
     pub async fn collect_garbage(&self, max_age: Duration) -> Vec<NodeName> {
-        let nodes: Vec<Ring> = self
-            .members()
-            .values()
-            .filter(|member| member.is_participating())
-            .map(|member| member.ring.clone())
-            .collect();
+        let nodes = self.participating_rings();
 
         let stale: Vec<StaleRecords> = nodes.iter().flat_map(|ring| ring.take_stale(max_age)).collect();
         let names = stale.iter().map(|stale| stale.node.clone()).collect();

@@ -32,7 +32,7 @@ pub(super) const HEARTBEAT: usize = 1;
 /// A running node and its controls.
 pub(super) struct TestMember {
     pub(super) ring: Ring,
-    controls: NodeControls,
+    pub(super) controls: NodeControls,
     /// Whether all of the node's tasks are stopped, as by SIGSTOP.
     pub(super) frozen: bool,
     /// Whether the node's main loop is stopped while its other tasks continue.
@@ -73,9 +73,10 @@ pub(super) struct PublishTap {
 
 impl Tap for PublishTap {
     fn published(&self, message: &Message) {
+        let Some(observer) = &self.env.observer else { return };
         let at = self.env.clock.elapsed();
         let local = self.clock.at(at);
-        self.env.observe_at(at, &Observed::Published { by: self.by.as_ref(), local, message });
+        observer.saw(at, &Observed::Published { by: self.by.as_ref(), local, message });
     }
 
     fn unheard(&self, message: &Message) {
@@ -180,7 +181,7 @@ pub(super) fn observed_bus(
     by: Option<NodeProcess>,
     clock: SimulatedClock,
 ) -> MemBus {
-    match env.observer().0 {
+    match env.observer {
         Some(_) => switch.tapped_bus(Arc::new(PublishTap { env: Arc::clone(env), by, clock })),
         None => switch.bus(),
     }
@@ -273,10 +274,6 @@ impl TestMember {
         self.controls.set_outage(outage);
     }
 
-    pub(super) fn set_outage(&mut self, outage: Link) {
-        self.controls.set_outage(outage);
-    }
-
     pub(super) fn set_frozen(&mut self, frozen: bool) {
         if std::mem::replace(&mut self.frozen, frozen) == frozen {
             return;
@@ -313,9 +310,5 @@ impl TestMember {
 
     pub(super) fn has_ended(&self) -> bool {
         self.ring.wait().now_or_never().is_some()
-    }
-
-    pub(super) fn kill(&mut self) {
-        self.controls.kill();
     }
 }

@@ -7,7 +7,6 @@
 //! clock drift) and the node's own clock reading, and do not rely on what a node believes about its state.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -167,22 +166,4 @@ pub enum StoreChange {
         /// The removed key.
         key: String,
     },
-}
-
-/// The ring's observer, if any.
-#[derive(Clone, Default)]
-pub(super) struct OptionalObserver(pub(super) Option<Arc<dyn Observer>>);
-
-impl OptionalObserver {
-    pub(super) fn saw(&self, at: Duration, event: &Observed<'_>) {
-        if let Some(observer) = &self.0 {
-            observer.saw(at, event);
-        }
-    }
-}
-
-impl fmt::Debug for OptionalObserver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() { "watched" } else { "unwatched" })
-    }
 }

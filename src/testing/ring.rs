@@ -17,7 +17,7 @@ use super::environment::SimEnvironment;
 use super::faults::FaultKind;
 use super::link::Link;
 use super::member::{NodeControls, TestMember, build_fakes, observed_bus};
-use super::observer::{OptionalObserver, ProcessChange};
+use super::observer::ProcessChange;
 use super::settle;
 use crate::coord::mem::MemStore;
 use crate::coord::{Key, Record, end_lease};
@@ -110,8 +110,7 @@ impl TestRing {
 
     pub(super) fn from_settings(settings: TestRingBuilder, clock: SimulatedClock) -> Self {
         let rng = RandomSource::seeded(settings.seed);
-        let observer = OptionalObserver(settings.observer.clone());
-        let env = SimEnvironment::new(clock, MemStore::new(rng.number()), rng.fork(), observer);
+        let env = SimEnvironment::new(clock, MemStore::new(rng.number()), rng.fork(), settings.observer.clone());
         let switch = MemSwitch::with_process(rng.number(), env.process.clone());
         let members = TestMembers::default();
         let process_counts = Mutex::default();
@@ -240,6 +239,10 @@ impl TestRing {
         self.members().iter().filter(|(_, member)| member.is_participating()).map(|(name, _)| name.clone()).collect()
     }
 
+    pub(super) fn participating_rings(&self) -> Vec<Ring> {
+        self.members().values().filter(|member| member.is_participating()).map(|member| member.ring.clone()).collect()
+    }
+
     /// Advances simulated time, running everything that becomes due.
     pub async fn advance(&self, duration: Duration) {
         tokio::time::sleep(duration).await;
@@ -286,12 +289,7 @@ impl TestRing {
     }
 
     fn check_settled(&self) -> Result<(), String> {
-        let nodes: Vec<Ring> = self
-            .members()
-            .values()
-            .filter(|member| member.is_participating())
-            .map(|member| member.ring.clone())
-            .collect();
+        let nodes = self.participating_rings();
 
         if nodes.is_empty() {
             return Err("the ring has no participating node".to_owned());
@@ -373,7 +371,7 @@ impl TestRing {
                 member.report(ProcessChange::Crashed);
             }
 
-            member.kill();
+            member.controls.kill();
             member.process.clone()
         });
 
@@ -533,7 +531,7 @@ impl Drop for TestRing {
     /// Kills all nodes. Their tasks end when the runtime next polls them.
     fn drop(&mut self) {
         let mut members = std::mem::take(&mut *self.members());
-        members.values_mut().for_each(TestMember::kill);
+        members.values_mut().for_each(|member| member.controls.kill());
         self.env.process.kill();
     }
 }

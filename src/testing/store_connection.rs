@@ -133,7 +133,7 @@ impl StoreConnection {
 }
 
 /// A node's [`Store`], accessed over a [`StoreConnection`].
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct SimulatedStore {
     pub(super) env: Arc<SimEnvironment>,
     pub(super) connection: Arc<StoreConnection>,

@@ -145,8 +145,7 @@ impl FromStr for Consistency {
     type Err = UnknownConsistency;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let levels = [Self::Eventual, Self::Quorum, Self::Strong];
-        let found = levels.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(text));
+        let found = Self::ALL.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(text));
         found.ok_or_else(|| UnknownConsistency { given: text.to_owned() })
     }
 }

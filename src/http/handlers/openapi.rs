@@ -459,17 +459,11 @@ fn json_paths() -> Map<String, Value> {
     let mut get = json_operation("get", "Get a value and its metadata", json!([key]), &INPUT_ERRORS);
     get["responses"]["404"] = json!({ "description": "Key not found", "content": { "application/json": {} } });
 
-    let paths = [
-        ("/set", json!({ "post": set })),
-        ("/get", json!({ "get": get })),
-        ("/delete", json!({ "delete": json_operation("delete", "Delete a key", json!([key]), &INPUT_ERRORS) })),
-        (
-            "/owner",
-            json!({ "get": json_operation("owner", "Get the node that owns a key", json!([key]), &INPUT_ERRORS) }),
-        ),
-    ];
+    let delete = json_operation("delete", "Delete a key", json!([key]), &INPUT_ERRORS);
+    let owner = json_operation("owner", "Get the node that owns a key", json!([key]), &INPUT_ERRORS);
 
-    paths.map(|(path, methods)| (path.to_owned(), methods)).into_iter().collect()
+    let paths = [("/set", "post", set), ("/get", "get", get), ("/delete", "delete", delete), ("/owner", "get", owner)];
+    paths.map(|(path, method, operation)| (path.to_owned(), json!({ method: operation }))).into_iter().collect()
 }
 
 fn node_paths() -> Map<String, Value> {

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use serde_json::json;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::any_service::{ALERTS, JOURNAL, answer_query, journal, metrics_text, owner_view};
@@ -76,29 +77,16 @@ impl NodeView for CacheNodeView {
         // Only numbers, so serialisation cannot fail.
         let mut stats = serde_json::to_value(self.cache.stats()).unwrap_or_default();
         if let Some(stats) = stats.as_object_mut() {
-            stats.insert(
-                "copies_compared".to_owned(),
-                serde_json::to_value(self.cache.repair_stats()).unwrap_or_default(),
-            );
+            stats.insert("copies_compared".to_owned(), json!(self.cache.repair_stats()));
 
-            let databases: serde_json::Map<_, _> = self
-                .cache
-                .load_stats()
-                .into_iter()
-                .map(|(prefix, loads)| (prefix, serde_json::to_value(loads).unwrap_or_default()))
-                .collect();
-
+            let loads = self.cache.load_stats().into_iter().map(|(prefix, loads)| (prefix, json!(loads)));
+            let databases = serde_json::Map::from_iter(loads);
             if !databases.is_empty() {
                 let pending_bytes = self.cache.pending_write_bytes();
-                stats.insert(
-                    "databases".to_owned(),
-                    serde_json::json!({ "loads": databases, "unwritten_bytes": pending_bytes }),
-                );
+                stats.insert("databases".to_owned(), json!({ "loads": databases, "unwritten_bytes": pending_bytes }));
             }
 
-            let near_stats =
-                self.cache.near_stats().map(|near_stats| serde_json::to_value(near_stats).unwrap_or_default());
-            stats.extend(near_stats.map(|near_stats| ("near".to_owned(), near_stats)));
+            stats.extend(self.cache.near_stats().map(|near_stats| ("near".to_owned(), json!(near_stats))));
         }
 
         stats

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::error::ApiError;
@@ -14,7 +14,8 @@ use super::error::ApiError;
 const QUOTED_KEY_MAX_CHARS: usize = 100;
 
 /// The rights of a token over its keys. Each role includes those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum TokenRole {
     Read,
     Write,
@@ -33,12 +34,6 @@ impl TokenRole {
     /// The role that a command or call needs.
     pub(in crate::http) fn for_operation(is_read_only: bool) -> Self {
         if is_read_only { Self::Read } else { Self::Write }
-    }
-}
-
-impl Serialize for TokenRole {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.name())
     }
 }
 

@@ -42,46 +42,6 @@ pub(crate) struct App {
 }
 
 impl App {
-    /// A node's routes, behind authentication if `access` is given. They use the process's admission budget.
-    #[cfg(feature = "cli")]
-    pub(crate) fn new(state: AppState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
-        let state = state.with_budget(AdmissionBudget::process());
-        let routes = access.iter().cloned().fold(unprotected_app(state.clone()), require_auth);
-        Self {
-            routes,
-            fast_path: Some(FastPath::new(state, access)),
-            browser_policy: Some(Arc::new(browser_policy)),
-            serves_ui: false,
-        }
-    }
-
-    /// Like `new`, for a sidecar.
-    #[cfg(feature = "cli")]
-    pub(crate) fn for_sidecar(state: SidecarState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
-        Self::without_fast_path(sidecar_routes(state), access, browser_policy)
-    }
-
-    /// Like `new`, for a sidecar with `--state`.
-    #[cfg(feature = "cli")]
-    pub(crate) fn for_stateful_sidecar(
-        state: StatefulState,
-        access: Option<Access>,
-        browser_policy: BrowserPolicy,
-    ) -> Self {
-        Self::without_fast_path(stateful_routes(state), access, browser_policy)
-    }
-
-    #[cfg(feature = "cli")]
-    fn without_fast_path(routes: Router, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
-        let routes = access.into_iter().fold(routes, require_auth);
-        Self { routes, fast_path: None, browser_policy: Some(Arc::new(browser_policy)), serves_ui: false }
-    }
-
-    #[cfg(feature = "cli")]
-    pub(crate) fn with_ui(self, serves_ui: bool) -> Self {
-        Self { serves_ui, ..self }
-    }
-
     fn from_router(routes: Router) -> Self {
         Self {
             routes,
@@ -132,6 +92,40 @@ impl App {
 
         let Ok::<_, Infallible>(response) = self.routes.clone().call(request).await;
         response
+    }
+}
+
+#[cfg(feature = "cli")]
+impl App {
+    /// A node's routes, behind authentication if `access` is given. They use the process's admission budget.
+    pub(crate) fn new(state: AppState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
+        let state = state.with_budget(AdmissionBudget::process());
+        let app = Self::without_fast_path(unprotected_app(state.clone()), access.clone(), browser_policy);
+
+        Self { fast_path: Some(FastPath::new(state, access)), ..app }
+    }
+
+    /// Like `new`, for a sidecar.
+    pub(crate) fn for_sidecar(state: SidecarState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
+        Self::without_fast_path(sidecar_routes(state), access, browser_policy)
+    }
+
+    /// Like `new`, for a sidecar with `--state`.
+    pub(crate) fn for_stateful_sidecar(
+        state: StatefulState,
+        access: Option<Access>,
+        browser_policy: BrowserPolicy,
+    ) -> Self {
+        Self::without_fast_path(stateful_routes(state), access, browser_policy)
+    }
+
+    fn without_fast_path(routes: Router, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
+        let routes = access.into_iter().fold(routes, require_auth);
+        Self { routes, fast_path: None, browser_policy: Some(Arc::new(browser_policy)), serves_ui: false }
+    }
+
+    pub(crate) fn with_ui(self, serves_ui: bool) -> Self {
+        Self { serves_ui, ..self }
     }
 }
 

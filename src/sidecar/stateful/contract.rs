@@ -208,9 +208,7 @@ struct PublishedMessage<'a> {
     subject: String,
     #[serde(default, borrow)]
     body: Option<&'a RawValue>,
-    #[serde(default)]
     body_base64: Option<String>,
-    #[serde(default)]
     headers: Option<BTreeMap<String, String>>,
 }
 
@@ -221,7 +219,6 @@ struct SendFields<'a> {
     operation: String,
     #[serde(default, borrow)]
     body: Option<&'a RawValue>,
-    #[serde(default)]
     body_base64: Option<String>,
 }
 

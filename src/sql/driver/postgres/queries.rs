@@ -205,13 +205,10 @@ impl Postgres {
                 TransactionError::Conflict(reason) => break Err(WriteError::Failed(reason.into())),
                 TransactionError::Fenced => break Err(fencing_error(&client, fence).await),
                 TransactionError::Duplicate { number, reason } => break Err(on_duplicate(number, reason)),
-                TransactionError::Failed(WriteError::NotYet { number, reason }) => {
-                    let is_locked = is_parent_table_locked(&client, &statements.table).await;
-                    break Err(if is_locked {
-                        WriteError::Busy { number, reason }
-                    } else {
-                        WriteError::NotYet { number, reason }
-                    });
+                TransactionError::Failed(WriteError::NotYet { number, reason })
+                    if is_parent_table_locked(&client, &statements.table).await =>
+                {
+                    break Err(WriteError::Busy { number, reason });
                 }
                 TransactionError::Failed(error) => break Err(error),
             }

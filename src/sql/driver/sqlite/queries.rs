@@ -162,13 +162,7 @@ impl Sqlite {
 
     /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`.
     pub(in crate::sql) fn record_rejected(&self, row: &[Option<String>]) -> Result<(), WriteError> {
-        self.transact(|transaction| {
-            transaction
-                .execute(&with_sqlite_placeholders(dialect::RECORD_REJECTED), params_from_iter(row))
-                .map_err(failed)?;
-
-            Ok(())
-        })
+        self.transact(|transaction| execute(transaction, dialect::RECORD_REJECTED, params_from_iter(row)).map(drop))
     }
 
     pub(in crate::sql) fn list_rejected(&self, store: &str) -> Result<Vec<RejectedWrite>, WriteError> {
@@ -186,13 +180,7 @@ impl Sqlite {
     }
 
     pub(in crate::sql) fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
-        self.transact(|transaction| {
-            transaction
-                .execute(&with_sqlite_placeholders(statements::DELETE_REJECTED), [store, key])
-                .map_err(failed)?;
-
-            Ok(())
-        })
+        self.transact(|transaction| execute(transaction, statements::DELETE_REJECTED, [store, key]).map(drop))
     }
 
     pub(in crate::sql) fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
@@ -216,9 +204,13 @@ impl Sqlite {
     pub(in crate::sql) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         self.transact(|transaction| {
             transaction.execute(statements::CREATE_FENCES_TABLE, []).map_err(failed)?;
-            Ok(transaction.execute(&with_sqlite_placeholders(dialect::ADOPT), [table, ring]).map_err(failed)? as u64)
+            Ok(execute(transaction, dialect::ADOPT, [table, ring])? as u64)
         })
     }
+}
+
+fn execute(transaction: &Transaction<'_>, sql: &str, parameters: impl rusqlite::Params) -> Result<usize, WriteError> {
+    transaction.execute(&with_sqlite_placeholders(sql), parameters).map_err(failed)
 }
 
 /// Finds out why the fencing token was not accepted.

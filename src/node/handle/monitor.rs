@@ -188,6 +188,12 @@ impl Monitor {
         load.cache = vitals.capacity_bytes.map(|capacity| (vitals.bytes as f64 / capacity.max(1) as f64).min(1.0));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
             let (AlertChange::Raised(alert, _) | AlertChange::Resolved(alert, _)) = &change;
+
+            // The coordinator moves this node's partitions when it learns of this.
+            if *alert == AlertKind::ServiceDown {
+                self.earliest_report_at = now;
+            }
+
             if !alert.is_about_ring() {
                 self.next_report_at = self.earliest_report_at;
             }

@@ -30,6 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(in crate::node) struct StatePublisher {
     next_poll_at: Time,
     membership_version: Option<u64>,
+    max_suspension: Duration,
     table_has_losses: bool,
     drain: DrainProgress,
     transfers: TransferActivity,
@@ -42,6 +43,7 @@ impl StatePublisher {
         Self {
             next_poll_at: now,
             membership_version: None,
+            max_suspension: Duration::ZERO,
             table_has_losses: true,
             drain: DrainProgress::default(),
             transfers: TransferActivity::default(),
@@ -76,8 +78,11 @@ impl StatePublisher {
         let version = machine.lock().membership_version();
         if self.membership_version.replace(version) != Some(version) {
             self.publish_labels(machine, service);
-            self.gates.borrow().set_suspension_limit(machine.lock().max_suspension());
+            self.max_suspension = machine.lock().max_suspension();
         }
+
+        // This is repeated, because a closed gate ignores an increase.
+        self.gates.borrow().set_suspension_limit(self.max_suspension);
 
         let waiting = {
             let machine = machine.lock();

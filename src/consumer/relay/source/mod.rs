@@ -182,7 +182,8 @@ impl<'a> RelaySource<'a> {
             consumers.delete(retained.as_slice()).await?;
         }
 
-        self.config = Some(created.config.clone());
+        // Some servers describe no consumer if it was deleted at once.
+        self.config = (!created.config.json().is_null()).then(|| created.config.clone());
         relay.window().is_filtered = is_filtered;
         self.report_if_overtaken(&stream);
 

@@ -53,6 +53,8 @@ pub(crate) struct View {
     claim_refs: BTreeMap<NodeId, ClaimRefCounts>,
     /// How many claims have an in-sync set of each size.
     set_sizes: BTreeMap<usize, usize>,
+    /// The partitions whose in-sync sets are empty, or have a member that is not live in the plan.
+    impaired: BTreeSet<PartitionId>,
     /// Incremented whenever the plan, a member's record or the holder of a lease changes.
     pub(crate) membership_version: u64,
 }
@@ -93,6 +95,9 @@ impl View {
                     self.youngest_planned = record.members.iter().map(|member| member.since).chain(earlier).max();
                     self.plan = Some(Revisioned { revision, record });
                     self.membership_version += 1;
+
+                    let impaired = self.claims.iter().filter(|(_, seen)| self.is_impaired(&seen.record));
+                    self.impaired = impaired.map(|(partition, _)| *partition).collect_by_insertion();
                 }
 
                 newer
@@ -128,6 +133,9 @@ impl View {
                 if self.claims.get(&partition).is_some_and(|known| known.revision >= revision) {
                     return false;
                 }
+
+                self.impaired.remove(&partition);
+                self.impaired.extend(self.is_impaired(&record).then_some(partition));
 
                 self.update_claim_refs(&record, |count| *count += 1);
                 let generation = record.generation;
@@ -175,13 +183,18 @@ impl View {
 
     /// How many in-sync sets have at least `wanted` members that are in the plan.
     pub(crate) fn sets_with_planned_members(&self, wanted: usize) -> usize {
-        let unplanned = Vec::from_iter(self.named().filter(|id| !self.is_planned(id)));
-        if unplanned.is_empty() {
-            return self.set_sizes.range(wanted..).map(|(_, count)| count).sum();
-        }
+        let large_enough: usize = self.set_sizes.range(wanted..).map(|(_, count)| count).sum();
+        let impaired = self.impaired_claims().map(|(_, claim)| &claim.replicas).filter(|set| set.len() >= wanted);
 
-        let sets = self.claims.values().map(|seen| &seen.record.replicas);
-        sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count()
+        large_enough - impaired.filter(|set| set.iter().filter(|id| self.is_planned(id)).count() < wanted).count()
+    }
+
+    fn is_impaired(&self, claim: &Claim) -> bool {
+        claim.replicas.is_empty() || !claim.replicas.iter().all(|id| self.is_live_target(id))
+    }
+
+    pub(crate) fn impaired_claims(&self) -> impl Iterator<Item = (PartitionId, &Claim)> {
+        self.impaired.iter().filter_map(|partition| Some((*partition, &self.claims.get(partition)?.record)))
     }
 
     /// How many held claims name each incarnation as the owner.

@@ -461,11 +461,9 @@ pub(crate) fn all_waits(state: &MachineState) -> Vec<(PartitionId, WaitReport)> 
         return Vec::new();
     }
 
-    // Called several times a second, so the gone nodes are collected once. Sets are examined further only if all
-    // their members are gone.
-    let gone: Vec<&NodeId> = state.view.named().filter(|id| state.view.plan_says_gone(id)).collect();
-    let lost = state.view.claims.iter().filter(|(_, seen)| seen.record.replicas.iter().all(|id| gone.contains(&id)));
-    let lost = lost.map(|(partition, _)| *partition).filter(|partition| state.identity.partitions.contains(*partition));
+    let view = &state.view;
+    let lost = view.impaired_claims().filter(|(_, claim)| claim.replicas.iter().all(|id| view.plan_says_gone(id)));
+    let lost = lost.map(|(partition, _)| partition).filter(|partition| state.identity.partitions.contains(*partition));
 
     lost.filter_map(|partition| Some((partition, wait_report(state, partition)?))).collect()
 }

@@ -9,9 +9,10 @@ use crate::types::{Capability, Epoch, NodeId, PartitionId};
 /// A refill that keeps failing must not extend a drain for ever.
 const COUNTED_ATTEMPTS_MAX: u32 = 3;
 
+/// The plan can arrive before the target's member record. A target that then cannot be refilled only costs an attempt.
 pub(super) fn is_needed(state: &MachineState, target: &NodeId) -> bool {
-    let supports = |node| state.view.facts_of(node).is_some_and(|facts| facts.has(Capability::Refills));
-    state.is_replicating() && supports(&target.node) && supports(&state.identity.node)
+    let supports = |node| state.view.facts_of(node).map(|facts| facts.has(Capability::Refills));
+    state.is_replicating() && supports(&state.identity.node) == Some(true) && supports(&target.node) != Some(false)
 }
 
 /// Has the driver start a refill, and returns the handoff's step.

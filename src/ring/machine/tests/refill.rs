@@ -49,6 +49,16 @@ fn requests_are_parked_only_after_the_refill() {
 }
 
 #[test]
+fn a_target_whose_member_record_has_not_arrived_is_refilled() {
+    let (mut harness, request) = refilling();
+    harness.machine.state.view.remove_member(&request.to.node);
+    finish(&mut harness, &request, RefillOutcome::Failed("no response".to_owned()));
+
+    harness.heartbeat_until(harness.now_ms + 1000);
+    assert_eq!(only_refill(&mut harness).to, request.to);
+}
+
+#[test]
 fn the_outcome_of_an_abandoned_refill_is_ignored() {
     let (mut harness, first) = refilling();
     finish(&mut harness, &first, RefillOutcome::Failed("no response".to_owned()));

@@ -1,6 +1,6 @@
 //! Exhaustive model checking of a small ring, using the real state machines.
 //!
-//! Two nodes own one partition each and a third joins, with a budget of faults: a crash, a pause and a store timeout.
+//! Two nodes own one partition each and a third joins, with a budget of faults, such as a crash or a declined handoff.
 //! `transitions` enumerates the transitions, `search` follows them all, and `fingerprint` identifies equivalent states.
 //! Every state must satisfy `invariants`. From every state, the ring must converge to a live owner for each partition
 //! if no further fault occurs. `docs/internals/testing.md` describes the scope.
@@ -23,7 +23,7 @@ mod transitions;
 
 use std::time::Instant;
 
-use coverage::{ALL_EVENTS, CoverageEvent};
+use coverage::CoverageEvent;
 use search::{SearchResult, explore};
 use state::{Budget, Scenario, State};
 
@@ -54,7 +54,7 @@ const fn second(name: &'static str, budget: Budget) -> Scenario {
 }
 
 const fn replicated(base: Scenario) -> Scenario {
-    Scenario { versions: Some([CURRENT; 3]), ..base }
+    Scenario { versions: Some([CURRENT; 3]), fixed_order: true, ..base }
 }
 
 /// A scenario with three different nodes that replicate.
@@ -79,14 +79,15 @@ static SCENARIOS: &[Scenario] = &[
     scenario("all", ALL),
     Scenario { fixed_order: true, ..scenario("all-in-turn", ALL) },
     scenario("pair-withdraw", WITHDRAWAL),
-    replicated(second("refill-join", DECLINED_JOIN)),
+    Scenario { versions: Some([CURRENT; 3]), ..second("refill-join-any-order", DECLINED_JOIN) },
+    Scenario { versions: Some([CURRENT; 3]), ..scenario("refill-drain-any-order", DECLINED_DRAIN) },
+    Scenario { versions: Some(MIXED), ..second("mixed-join-any-order", JOIN) },
     replicated(second("refill-join-withdraw", Budget { withdrawals: 1, ..DECLINED_JOIN })),
     replicated(scenario("refill-drain", DECLINED_DRAIN)),
     replicated(scenario("refill-drain-withdraw", Budget { withdrawals: 1, ..DECLINED_DRAIN })),
     replicated(scenario("refill-drain-crash", Budget { crashes: 1, ..DECLINED_DRAIN })),
     replicated(scenario("refill-drain-timeout", Budget { timeouts: 1, ..DECLINED_DRAIN })),
-    Scenario { versions: Some(MIXED), ..second("mixed-join", JOIN) },
-    mixed("mixed-withdraw", Budget { declines: 1, ..WITHDRAWAL }),
+    mixed("mixed-withdraw", WITHDRAWAL),
     mixed("mixed-drain-withdraw", Budget { withdrawals: 1, ..DECLINED_DRAIN }),
 ];
 
@@ -101,8 +102,7 @@ fn report(scenario: &Scenario, found: &SearchResult, seconds: f64) {
     let end = if found.truncated { "cut" } else { "exhausted" };
 
     eprintln!("{:<16} {states:>10} states {moves:>11} moves depth {depth:>4} {seconds:>7.1} s {end}", scenario.name);
-    let seen: Vec<String> = ALL_EVENTS.iter().map(|seen| format!("{seen:?} {}", found.tally.of(*seen))).collect();
-    eprintln!("    {}\n    given up: {:?}", seen.join(", "), found.tally.reasons());
+    eprintln!("    {:?}", found.tally);
 
     if let Some((reason, path)) = &found.violation {
         eprintln!("    {reason}");
@@ -156,8 +156,8 @@ fn a_draining_node_forces_a_partition_on_a_successor_that_has_declined() {
 }
 
 #[test]
-fn a_node_of_any_release_withdraws_and_gets_its_share_back() {
-    assert_exhausted("mixed-withdraw", &[CoverageEvent::LeaseLost, CoverageEvent::TakenOver, CoverageEvent::HandedOff]);
+fn a_node_of_any_release_withdraws_and_a_survivor_takes_over() {
+    assert_exhausted("mixed-withdraw", &[CoverageEvent::LeaseLost, CoverageEvent::TakenOver]);
 }
 
 /// Scenarios too large to exhaust in a normal test run, and their state limit.

@@ -21,8 +21,7 @@ mod replication;
 mod store;
 mod suspension;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -85,36 +84,13 @@ enum WorldEvent {
     Fault(Fault),
 }
 
-#[derive(Debug)]
-struct ScheduledEvent {
-    at: u64,
-    order: u64,
-    due: WorldEvent,
-}
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &Self) -> bool {
-        (self.at, self.order) == (other.at, other.order)
-    }
-}
-impl Eq for ScheduledEvent {}
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.order).cmp(&(other.at, other.order))
-    }
-}
-
 /// The complete state of the simulation.
 struct World {
     rng: StdRng,
     now: u64,
     order: u64,
-    queue: BinaryHeap<Reverse<ScheduledEvent>>,
+    /// By time, and then in the order of scheduling.
+    queue: BTreeMap<(u64, u64), WorldEvent>,
     kv: WorldStore,
     processes: Vec<WorldProcess>,
     checker: Checker,
@@ -148,7 +124,7 @@ impl World {
             rng,
             now: 0,
             order: 0,
-            queue: BinaryHeap::new(),
+            queue: BTreeMap::new(),
             kv: WorldStore::default(),
             processes: Vec::new(),
             checker: Checker::default(),
@@ -189,7 +165,7 @@ impl World {
 
     fn schedule_at(&mut self, at: u64, due: WorldEvent) {
         self.order += 1;
-        self.queue.push(Reverse(ScheduledEvent { at: at.max(self.now), order: self.order, due }));
+        self.queue.insert((at.max(self.now), self.order), due);
     }
 
     fn schedule_in(&mut self, delay: u64, due: WorldEvent) {
@@ -198,11 +174,11 @@ impl World {
 
     /// Executes the next scheduled event and checks the invariants.
     fn next_event(&mut self) -> Checked {
-        let Some(Reverse(entry)) = self.queue.pop() else { return Err("nothing is due any more".to_owned()) };
+        let Some(((at, _), event)) = self.queue.pop_first() else { return Err("nothing is due any more".to_owned()) };
 
-        self.now = entry.at;
+        self.now = at;
 
-        match entry.due {
+        match event {
             WorldEvent::Wake { process, session } => self.wake(process, session)?,
             WorldEvent::Deliver { process, session, input } => self.deliver(process, session, input)?,
             WorldEvent::Change { process, session, update } => self.change(process, session, update)?,
@@ -224,7 +200,7 @@ impl World {
     }
 
     fn run(&mut self, until: u64) -> Checked {
-        while self.queue.peek().is_some_and(|Reverse(next)| next.at <= until) {
+        while self.queue.keys().next().is_some_and(|(at, _)| *at <= until) {
             self.next_event()?;
         }
 

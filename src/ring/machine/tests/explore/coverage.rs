@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use crate::ring::event::{Event, Origin};
 
 /// An event that is counted once for each step in which it occurs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(usize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CoverageEvent {
     LeaseAcquired,
     Planned,
@@ -35,54 +34,24 @@ pub(super) enum CoverageEvent {
     HandedOffAndTakenOver,
 }
 
-pub(super) const ALL_EVENTS: [CoverageEvent; 22] = [
-    CoverageEvent::LeaseAcquired,
-    CoverageEvent::Planned,
-    CoverageEvent::MoveStarted,
-    CoverageEvent::Refilled,
-    CoverageEvent::Declined,
-    CoverageEvent::Forced,
-    CoverageEvent::Left,
-    CoverageEvent::HandedOff,
-    CoverageEvent::MoveAbandoned,
-    CoverageEvent::Reclaimed,
-    CoverageEvent::TakenOver,
-    CoverageEvent::Evicted,
-    CoverageEvent::Suspended,
-    CoverageEvent::Resumed,
-    CoverageEvent::LeaseLost,
-    CoverageEvent::Crashed,
-    CoverageEvent::Paused,
-    CoverageEvent::TimedOut,
-    CoverageEvent::StrayLanded,
-    CoverageEvent::Converged,
-    CoverageEvent::AllDone,
-    CoverageEvent::HandedOffAndTakenOver,
-];
-
 /// Event counts, and the reasons for abandoned handoffs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tally {
-    counts: [u64; ALL_EVENTS.len()],
+    counts: BTreeMap<CoverageEvent, u64>,
     reasons: BTreeMap<String, u64>,
 }
 
 impl Tally {
     pub(super) fn count(&mut self, seen: CoverageEvent) {
-        self.counts[seen as usize] += 1;
+        *self.counts.entry(seen).or_default() += 1;
     }
 
     pub(super) fn of(&self, seen: CoverageEvent) -> u64 {
-        self.counts[seen as usize]
-    }
-
-    /// Number of abandoned handoffs for each reason.
-    pub(super) fn reasons(&self) -> &BTreeMap<String, u64> {
-        &self.reasons
+        self.counts.get(&seen).copied().unwrap_or(0)
     }
 
     pub(super) fn add(&mut self, other: &Self) {
-        self.counts.iter_mut().zip(other.counts).for_each(|(sum, number)| *sum += number);
+        other.counts.iter().for_each(|(seen, number)| *self.counts.entry(*seen).or_default() += number);
 
         for (reason, number) in &other.reasons {
             *self.reasons.entry(reason.clone()).or_default() += number;

@@ -2,25 +2,46 @@
 //! store.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::coverage::{CoverageEvent, Tally};
 use super::state::{
     InFlightWrite, InboxItem, Node, SimPartition, SimSlotMode, SimWatchItem, State, TimedDelivery, follows,
 };
-use crate::coord::{CasError, Key, Lease, LeaseState, Record, Update};
+use crate::coord::{CasError, Key, LeaseState, Record, Revision, Update};
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
 use crate::ring::machine::tests::invariants::{Checked, GroundTruth, check_lease_transition, supports_refills};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
-/// Zeroes a lease's renewal count, which is informational and must not distinguish states.
-pub(super) fn without_renewal_count(record: Record) -> Record {
-    match record {
-        Record::Lease(lease) => Record::Lease(Lease { beat: 0, ..lease }),
-        other => other,
-    }
-}
-
 impl State {
+    pub(super) fn new_write(
+        &self,
+        process: usize,
+        op: OpId,
+        key: Key,
+        expected: Revision,
+        mut record: Record,
+        timeout: Duration,
+    ) -> InFlightWrite {
+        // The renewal count is informational and must not distinguish states.
+        if let Record::Lease(lease) = &mut record {
+            lease.beat = 0;
+        }
+
+        let session = self.nodes[process].session;
+        let by = self.delivery_deadline();
+        InFlightWrite { process, session, op, key, expected, record, by, deadline: self.now + timeout, stray: false }
+    }
+
+    /// Stores and acknowledges a plain renewal at once; see `tick`. Returns the update for its watchers.
+    pub(super) fn complete_renewal(&mut self, write: InFlightWrite, tally: &mut Tally) -> Result<Update, String> {
+        let InFlightWrite { process, op, key, record, .. } = write;
+        let revision = self.kv.make_mut().put(&key, &record, self.now);
+
+        self.step(process, Input::Cas { op, result: Ok(revision) }, tally)?;
+        Ok(Update { key, revision, record })
+    }
+
     /// Resets the machine's counters and dead cache entries, so that they do not distinguish states.
     pub(super) fn forget_counts(&mut self, index: usize) {
         let node = self.nodes[index].make_mut();
@@ -82,25 +103,15 @@ impl State {
     fn execute_action(&mut self, index: usize, action: Action, tally: &mut Tally) -> Checked {
         match action {
             Action::Cas { op, key, expected, record, timeout, .. } => {
-                let by = self.delivery_deadline();
-                let deadline = self.now + timeout;
-                let session = self.nodes[index].session;
                 let renews = self.is_plain_renewal(index, &key, expected, &record);
-                let record = without_renewal_count(record);
-                let write =
-                    InFlightWrite { process: index, session, op, key, expected, record, by, deadline, stray: false };
+                let write = self.new_write(index, op, key, expected, record, timeout);
 
-                if !renews {
-                    self.writes.push(write);
-                    return Ok(());
+                if renews {
+                    let update = self.complete_renewal(write, tally)?;
+                    return self.publish_lease(&update, true, tally);
                 }
 
-                // A plain renewal that accompanies other actions completes at once; see `tick`.
-                let revision = self.kv.make_mut().put(&write.key, &write.record, self.now);
-                self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
-
-                let InFlightWrite { key, record, .. } = write;
-                return self.publish_lease(&Update { key, revision, record }, true, tally);
+                self.writes.push(write);
             }
             Action::WatchLeases(scope) => self.watch_leases(index, scope),
             Action::OpenGate(until) => self.node(index).gate = until,

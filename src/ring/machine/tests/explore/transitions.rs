@@ -6,7 +6,7 @@
 use super::coverage::{CoverageEvent, Tally};
 use super::shared_part::SharedPart;
 use super::state::{HEARTBEAT, InFlightWrite, InboxItem, Node, SimSlotMode, SimWatchItem, State, TimedDelivery};
-use crate::coord::{CasError, Key, LeaseState, Record, Update};
+use crate::coord::{CasError, Key, LeaseState, Record, Revision, Update};
 use crate::ring::io::{Action, Input, OpId, RefillOutcome};
 use crate::ring::machine::tests::invariants::supports_refills;
 use crate::types::Time;
@@ -436,60 +436,23 @@ impl State {
             return Ok(None);
         }
 
-        if fate != HeartbeatFate::Acked {
-            let by = self.delivery_deadline();
-            let deadline = self.now + *timeout;
-            let session = node.session;
-            let op = *op;
-            let key = key.clone();
-            let record = super::executor::without_renewal_count(record.clone());
+        self.nodes[index] = SharedPart::new(node);
+        let mut write = self.new_write(index, *op, key.clone(), *expected, record.clone(), *timeout);
 
-            let write = InFlightWrite {
-                process: index,
-                session,
-                op,
-                key,
-                expected: *expected,
-                record,
-                by,
-                deadline,
-                stray: false,
-            };
-
-            self.nodes[index] = SharedPart::new(node);
-            self.forget_counts(index);
-
-            if fate == HeartbeatFate::Pausing {
-                self.pause(index, tally);
-                self.writes.push(write);
-            } else {
-                let write = self.time_out(write, tally);
-                self.writes.push(write);
-            }
-
-            return Ok(None);
+        match fate {
+            HeartbeatFate::Acked => return self.complete_renewal(write, tally).map(Some),
+            HeartbeatFate::Pausing => self.pause(index, tally),
+            HeartbeatFate::Deferred => write = self.time_out(write, tally),
         }
 
-        let record = super::executor::without_renewal_count(record.clone());
-        let op = *op;
-        let key = key.clone();
-
-        self.nodes[index] = SharedPart::new(node);
-        let revision = self.kv.make_mut().put(&key, &record, self.now);
-        self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
-
-        Ok(Some(Update { key, revision, record }))
+        self.forget_counts(index);
+        self.writes.push(write);
+        Ok(None)
     }
 
     /// Whether this write renews a lease that its holder renewed one heartbeat ago, with no other write to that key in
     /// flight.
-    pub(super) fn is_plain_renewal(
-        &self,
-        index: usize,
-        key: &Key,
-        expected: crate::coord::Revision,
-        record: &Record,
-    ) -> bool {
+    pub(super) fn is_plain_renewal(&self, index: usize, key: &Key, expected: Revision, record: &Record) -> bool {
         let (Key::Lease(name), Record::Lease(lease)) = (key, record) else { return false };
 
         let fresh = self.kv.leases_written.get(name).is_some_and(|at| self.now.since(*at) <= HEARTBEAT);

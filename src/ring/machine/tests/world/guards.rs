@@ -63,30 +63,23 @@ const FAILING_SEEDS_WITH_REPLICAS: &[(Guard, u64)] = &[
     (Guard::WaitBeforeEmptyStart, 220),
 ];
 
-#[test]
-fn without_a_guard_of_the_in_sync_set_a_seed_breaks_that_is_sound_with_it() {
-    for (guard, seed) in FAILING_SEEDS_WITH_REPLICAS {
-        let result = {
-            let _off = without(&[*guard]);
-            run_seed_with_replicas(*seed, false).0
-        };
+fn assert_guards_are_needed(run_seed: SeedRunner, failing_seeds: &[(Guard, u64)]) {
+    for (guard, seed) in failing_seeds {
+        assert_eq!(run_seed(*seed, false).0, Ok(()), "seed {seed}");
 
-        assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
-        assert_eq!(run_seed_with_replicas(*seed, false).0, Ok(()), "seed {seed}");
+        let _off = without(&[*guard]);
+        assert!(run_seed(*seed, false).0.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
     }
 }
 
 #[test]
-fn without_a_guard_of_the_machine_a_seed_breaks_that_is_sound_with_it() {
-    for (guard, seed) in FAILING_SEEDS {
-        let result = {
-            let _off = without(&[*guard]);
-            run_seed(*seed, false).0
-        };
+fn without_a_guard_of_the_in_sync_set_a_seed_breaks_that_is_sound_with_it() {
+    assert_guards_are_needed(run_seed_with_replicas, FAILING_SEEDS_WITH_REPLICAS);
+}
 
-        assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
-        assert_eq!(run_seed(*seed, false).0, Ok(()), "seed {seed}");
-    }
+#[test]
+fn without_a_guard_of_the_machine_a_seed_breaks_that_is_sound_with_it() {
+    assert_guards_are_needed(run_seed, FAILING_SEEDS);
 }
 
 /// `RING_GUARDS=<n> cargo test --lib search_for_seeds --

@@ -59,24 +59,16 @@ pub(crate) enum Input {
     RingSnapshot(Vec<Update>),
     /// One record of the ring changed.
     RingChange(Update),
-    /// All leases in the watch's scope.
-    LeaseSnapshot {
-        /// Whether the scope is every lease.
-        all: bool,
-        leases: Vec<Update>,
-    },
+    /// The leases in the watch's scope, and whether that scope is `all` of them.
+    LeaseSnapshot { all: bool, leases: Vec<Update> },
     /// One lease changed.
     LeaseChange(Update),
     /// A compare-and-set completed.
     Cas { op: OpId, result: Result<Revision, CasError> },
     /// A hook returned.
     Hook { op: OpId, result: Result<(), String> },
-    /// The partition's requests are parked, and none is still executing.
-    Idle {
-        partition: PartitionId,
-        /// The epoch at which it was parked.
-        epoch: Epoch,
-    },
+    /// The requests of a partition that was parked at `epoch` are no longer executing.
+    Idle { partition: PartitionId, epoch: Epoch },
     /// A handoff is waiting for calls in the service, so its time limit starts again.
     Busy { partition: PartitionId, epoch: Epoch },
     /// The service is flushing, so the time limits of the handoffs' `on_release` hooks start again.
@@ -85,23 +77,11 @@ pub(crate) enum Input {
     Refilled(RefillRequest, RefillOutcome),
     /// The queue of requests parked for a handoff has reached three quarters of its limit.
     Pressure { partition: PartitionId },
-    /// The transfer of a partition's state to a handoff target succeeded or failed.
-    Transferred {
-        partition: PartitionId,
-        /// The epoch of the ownership that is being handed off.
-        epoch: Epoch,
-        /// Bytes acknowledged by the target.
-        result: Result<u64, String>,
-    },
-    /// Recovery of a partition ended.
-    Recovered {
-        partition: PartitionId,
-        /// The epoch of the recovery.
-        epoch: Epoch,
-        /// The survivors that have all of this node's writes, which may omit this node itself; or the reason why this
-        /// node has no usable replica.
-        result: Result<Vec<NodeId>, String>,
-    },
+    /// The transfer of a partition's state has failed, or the handoff's target has acknowledged this many bytes.
+    Transferred { partition: PartitionId, epoch: Epoch, result: Result<u64, String> },
+    /// Recovery of a partition ended. The result has the survivors with all of this node's writes, which may omit this
+    /// node itself, or the reason why this node has no usable replica.
+    Recovered { partition: PartitionId, epoch: Epoch, result: Result<Vec<NodeId>, String> },
     /// This node began to receive a full sync, and so holds a replica that may not be wanted here.
     CopyBegun { partition: PartitionId },
     /// A follower has caught up.
@@ -111,44 +91,18 @@ pub(crate) enum Input {
     /// For a node that is being added (it is in the pending set but not the recorded one), it is reported again after
     /// each [`Action::Replicate`] that lists it that way, once the node has every write made before that action. It
     /// already has them if every write has waited for it since the first report.
-    CaughtUp {
-        partition: PartitionId,
-        epoch: Epoch,
-        /// The follower.
-        node: NodeId,
-        /// The last [`Action::Replicate`] executed before this report. A node that was removed and added again since
-        /// then must catch up again.
-        op: OpId,
-    },
-    /// A member or learner is not acknowledging replication messages.
-    Silent {
-        partition: PartitionId,
-        epoch: Epoch,
-        /// The follower.
-        node: NodeId,
-        /// Whether it is a member that cannot catch up from the log.
-        needs_full_sync: bool,
-    },
+    ///
+    /// `op` is the last `Replicate` before this report. A node that was added again since then must catch up again.
+    CaughtUp { partition: PartitionId, epoch: Epoch, node: NodeId, op: OpId },
+    /// A member or learner is not acknowledging replication messages. A member that cannot catch up from the log
+    /// `needs_full_sync`.
+    Silent { partition: PartitionId, epoch: Epoch, node: NodeId, needs_full_sync: bool },
     /// A silent member is acknowledging messages again.
-    Heard {
-        partition: PartitionId,
-        epoch: Epoch,
-        /// The follower.
-        node: NodeId,
-    },
-    /// A peer offers a partition, whose state has fully arrived.
-    Offered {
-        /// Identifies the offer in the reply.
-        op: OpId,
-        offer: Offer,
-    },
+    Heard { partition: PartitionId, epoch: Epoch, node: NodeId },
+    /// A peer offers a partition, whose state has fully arrived. Yields [`Action::AnswerOffer`].
+    Offered { op: OpId, offer: Offer },
     /// The target rejected an offer. Acceptance is observed through the target's claim instead.
-    OfferRefused {
-        partition: PartitionId,
-        /// The epoch of the ownership that is being handed off.
-        epoch: Epoch,
-        reason: String,
-    },
+    OfferRefused { partition: PartitionId, epoch: Epoch, reason: String },
     /// The connection that carries requests and claims went up or down.
     Connection(bool),
     /// The store was recreated or rolled back, or `meta` names another generation.
@@ -242,12 +196,8 @@ pub(crate) enum Action {
     OpenGate(Time),
     /// Stop this node from acting.
     CloseGate,
-    /// Update the routing table with a partition's owner.
-    Route {
-        partition: PartitionId,
-        /// Its owner and epoch; `None` while it has none.
-        owner: Option<(NodeId, Epoch)>,
-    },
+    /// Update the routing table with a partition's owner, if it has one.
+    Route { partition: PartitionId, owner: Option<(NodeId, Epoch)> },
     /// Park the partition's requests. Yields [`Input::Idle`] once none is executing.
     Park { partition: PartitionId, epoch: Epoch },
     /// Execute requests for the partition, under the grant of this epoch.
@@ -259,54 +209,26 @@ pub(crate) enum Action {
     /// Unsubscribe from the partition's subject without losing a message.
     Unsubscribe { partition: PartitionId },
     /// Restore any state received in a handoff, then call `on_own`. Yields [`Input::Hook`].
-    OnOwn {
-        /// Identifies the resulting [`Input::Hook`].
-        op: OpId,
-        grants: Vec<(PartitionId, Epoch)>,
-        /// How they were acquired.
-        origin: Origin,
-    },
+    OnOwn { op: OpId, grants: Vec<(PartitionId, Epoch)>, origin: Origin },
     /// Call `on_release`; yields [`Input::Hook`].
-    OnRelease {
-        /// Identifies the resulting [`Input::Hook`].
-        op: OpId,
-        grants: Vec<(PartitionId, Epoch)>,
-        why: Release,
-    },
-    /// Set the replica membership of a partition that this node owns.
-    Replicate {
-        /// Identifies this action in [`Input::CaughtUp`]. Increases monotonically.
-        op: OpId,
-        partition: PartitionId,
-        epoch: Epoch,
-        /// The new membership.
-        copies: CopySet,
-    },
+    OnRelease { op: OpId, grants: Vec<(PartitionId, Epoch)>, why: Release },
+    /// Set the replica membership of a partition that this node owns. `op` increases with each such action.
+    Replicate { op: OpId, partition: PartitionId, epoch: Epoch, copies: CopySet },
     /// Recover a partition after a takeover, before serving it.
     ///
     /// Every survivor, starting with this node, promises to reject earlier epochs. This node adopts the longest replica
     /// and sends the others the writes they lack. Yields [`Input::Recovered`] within a time limit, with the survivors
     /// that responded. A survivor that would need a full sync is left out rather than cleared, because its replica
     /// still has every committed write.
-    Recover {
-        partition: PartitionId,
-        /// The new epoch.
-        epoch: Epoch,
-        /// The live members of the recorded set, this node first.
-        survivors: Vec<NodeId>,
-    },
+    ///
+    /// `epoch` is the new one, and the `survivors` are the live members of the recorded set, this node first.
+    Recover { partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId> },
     /// On a non-owner, say whether the plan or the claim of this epoch wants a replica here.
     ///
     /// An unwanted replica is dropped if only owners of earlier epochs have replicated to it, and retained if one of a
     /// later epoch has. If this epoch's owner has, that owner is asked first, because it may be adding this node to the
     /// in-sync set right now. Its reply counts only if nothing else arrived from it in the meantime.
-    Copy {
-        partition: PartitionId,
-        /// The claim's epoch.
-        epoch: Epoch,
-        /// Whether this node should hold a replica.
-        wanted: bool,
-    },
+    Copy { partition: PartitionId, epoch: Epoch, wanted: bool },
     /// Send a handoff's target the entries that its replica lacks. Yields [`Input::Refilled`] within a time limit.
     Refill(RefillRequest),
     /// Say whether this node may have to take the partition over, so that its replica is not evicted meanwhile.
@@ -315,30 +237,16 @@ pub(crate) enum Action {
     ///
     /// The machine sets no deadline for a stream. The driver must fail it once `snapshot` has produced nothing for
     /// `hook_limit`, or a chunk has gone unacknowledged for `move_timeout`.
-    Transfer {
-        partition: PartitionId,
-        /// The epoch of the ownership that is being handed off.
-        epoch: Epoch,
-        to: NodeId,
-        /// Whether the target is in the in-sync set. If so, no state is sent; the owner waits for every member to
-        /// acknowledge the tail.
-        in_sync: bool,
-    },
+    ///
+    /// A target that is `in_sync` is sent no state; the owner waits for every member to acknowledge the tail.
+    Transfer { partition: PartitionId, epoch: Epoch, to: NodeId, in_sync: bool },
     /// Tell the target that it may claim; may yield [`Input::OfferRefused`].
     SendOffer { to: NodeId, offer: Offer },
-    /// Reply to a peer's offer.
-    AnswerOffer {
-        /// The offer's operation ID.
-        op: OpId,
-        /// Acceptance, or the reason for rejection.
-        result: Result<(), String>,
-    },
+    /// Accept a peer's offer, or give the reason for its rejection.
+    AnswerOffer { op: OpId, result: Result<(), String> },
     /// Release every subscription through which plain NATS clients, which have no router, reach this node, then make
     /// sure that all peers know the current owners. Yields [`Input::LetGone`].
-    LetGo {
-        /// The other members.
-        peers: Vec<NodeId>,
-    },
+    LetGo { peers: Vec<NodeId> },
     /// Discard the service's state for the partition.
     Discard { partition: PartitionId },
     /// Publish an event.

@@ -112,13 +112,9 @@ impl Executor {
             Action::OnRelease { op, grants, why: reason } => self.release(op, &grants, reason),
             Action::Transfer { partition, epoch, to, in_sync: false } => self.transfer(partition, epoch, &to),
             Action::Transfer { partition, epoch, in_sync: true, .. } => self.await_replicas(partition, epoch),
-            Action::Replicate { op, partition, epoch, copies: replica_set } => {
-                self.replicas.replicate(op, partition, epoch, replica_set)
-            }
+            Action::Replicate { op, partition, epoch, copies } => self.replicas.replicate(op, partition, epoch, copies),
             Action::Recover { partition, epoch, survivors } => self.recover(partition, epoch, survivors),
-            Action::Copy { partition, epoch, wanted: is_assigned } => {
-                self.update_replica(partition, epoch, is_assigned)
-            }
+            Action::Copy { partition, epoch, wanted } => self.update_replica(partition, epoch, wanted),
             Action::Refill(request) => self.pending_refills.push(request),
             Action::SendOffer { to, offer } => self.send_offer(&to, offer),
             Action::AnswerOffer { op, result } => self.respond_to_offer(op, result),
@@ -191,16 +187,8 @@ impl Executor {
             // An earlier renewal may have succeeded unacknowledged. Read the lease's revision now, because the watch
             // can take longer than a lease to deliver it.
             if is_own_lease && result == Err(CasError::Conflict) {
-                own_lease::look_up(
-                    &**store,
-                    &write.key,
-                    &write.record,
-                    write.expected,
-                    write.timeout,
-                    &position,
-                    &inputs,
-                )
-                .await;
+                let CasWrite { key, record, expected, timeout, .. } = &write;
+                own_lease::look_up(&**store, key, record, *expected, *timeout, &position, &inputs).await;
             }
 
             // Only in tests that disable the guard.

@@ -102,9 +102,9 @@ impl WatchTask {
     }
 }
 
-/// Combines many changes into one input, a `RingSnapshot` of only those records. The machine scans all members after
-/// each input. While a large ring's partitions are being claimed, one input per change would make the node lag, and
-/// starve other nodes on its host.
+/// Combines many changes into one input, a `RingSnapshot` of only those records. The coordinator scans all members
+/// after each input. While a large ring's partitions are being claimed, one input per change would make the node lag,
+/// and starve other nodes on its host.
 fn batch(first: Input, queued: Vec<Update>) -> Vec<Input> {
     match first {
         Input::RingChange(first) if queued.len() >= BATCH_MIN => {

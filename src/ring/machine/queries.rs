@@ -36,15 +36,11 @@ impl Machine {
 
     /// Returns this node's current status and view of the ring.
     pub fn report(&self) -> MachineReport {
+        let partitions = self.state.identity.partitions;
+
         MachineReport {
-            partitions: self
-                .state
-                .identity
-                .partitions
-                .ids()
-                .map(|partition| partition_report(&self.state, partition))
-                .collect(),
-            copies: self.state.identity.partitions.ids().map(|partition| self.copies_report(partition)).collect(),
+            partitions: partitions.ids().map(|partition| partition_report(&self.state, partition)).collect(),
+            copies: partitions.ids().map(|partition| self.copies_report(partition)).collect(),
             waits: takeover::all_waits(&self.state),
             places_kept: reservations::reports(&self.state),
             moves: move_reports(&self.state),

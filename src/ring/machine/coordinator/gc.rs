@@ -90,18 +90,14 @@ fn missed_nodes(view: &View) -> Vec<NodeName> {
 }
 
 pub(crate) fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
-    if !failure_detector::monitors_all_leases(state) || !state.plan_is_current() {
-        return Vec::new();
-    }
-
-    let Some(plan) = &state.view.plan else {
+    let Some(plan) = state.current_plan().filter(|_| failure_detector::monitors_all_leases(state)) else {
         return Vec::new();
     };
 
     let ended = state.view.leases.iter().filter(|(node, seen)| {
         seen.record.state != LeaseState::Live
             && state.observer.silent_for(node, state.now) >= retention
-            && (!is_named(&state.view, &plan.record, node) || !guard::holds(Guard::KeepWhileNamed))
+            && (!is_named(&state.view, plan, node) || !guard::holds(Guard::KeepWhileNamed))
     });
 
     let stale = ended.map(|(node, seen)| {

@@ -93,9 +93,6 @@ fn emit_member_changes(state: &mut MachineState) {
 
     let current: BTreeMap<NodeName, bool> =
         plan.record.members.iter().map(|member| (member.id.node.clone(), member.draining)).collect_by_insertion();
-    if current == state.coordination.known_members {
-        return;
-    }
 
     let previous = std::mem::replace(&mut state.coordination.known_members, current.clone());
     for (node, draining) in &current {

@@ -49,6 +49,22 @@ pub(super) struct Harness {
     pub(super) replicated: OpId,
 }
 
+/// A node of the first generation that does not replicate.
+pub(super) fn identity(node: NodeName, incarnation_id: Uuid, partitions: PartitionCount) -> Identity {
+    Identity {
+        node,
+        incarnation_id,
+        generation: Generation::new(1),
+        partitions,
+        zone: None,
+        weight: 1,
+        http: None,
+        version: "0".to_owned(),
+        replicates: false,
+        former: None,
+    }
+}
+
 pub(super) fn name(text: &str) -> NodeName {
     NodeName::new(text).unwrap()
 }
@@ -167,19 +183,8 @@ impl Harness {
     }
 
     fn build(partitions: u16, timing: Timing, replicates: bool, generation: Generation) -> Self {
-        let identity = Identity {
-            node: name("n1"),
-            incarnation_id: own_uuid(),
-            generation,
-            partitions: PartitionCount::new(partitions).unwrap(),
-            zone: None,
-            weight: 1,
-            http: None,
-            version: "0".to_owned(),
-            replicates,
-            former: None,
-        };
-
+        let partitions = PartitionCount::new(partitions).unwrap();
+        let identity = Identity { generation, replicates, ..identity(name("n1"), own_uuid(), partitions) };
         let machine = Machine::new(identity, timing, Time::ZERO);
         Self {
             machine,

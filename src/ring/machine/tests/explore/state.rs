@@ -16,6 +16,7 @@ use crate::coord::{
 };
 use crate::ring::io::{Input, Offer, OpId, RefillRequest};
 use crate::ring::machine::Machine;
+use crate::ring::machine::tests::harness::identity;
 use crate::ring::machine::tests::invariants::{Checker, GroundTruth};
 use crate::ring::settings::{Identity, Timing};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
@@ -409,16 +410,10 @@ impl State {
 
         let incarnation = (index as u64) << 8 | u64::from(node.session);
         let identity = Identity {
-            node: node.name.clone(),
-            incarnation_id: Uuid::from_u128(u128::from(incarnation)),
-            generation: Generation::new(1),
-            partitions: PARTITIONS,
-            zone: None,
             weight: if index + 1 == NODES { self.scenario.weight } else { 1 },
-            http: None,
             version: self.scenario.versions.map_or("", |versions| versions[index]).to_owned(),
             replicates: self.scenario.versions.is_some(),
-            former: None,
+            ..identity(node.name.clone(), Uuid::from_u128(u128::from(incarnation)), PARTITIONS)
         };
 
         let mut machine = Machine::new(identity, timing(), now);

@@ -10,8 +10,9 @@ use super::replication::SimReplica;
 use super::{LEASE, MS, World, WorldEvent};
 use crate::ring::io::Input;
 use crate::ring::machine::Machine;
+use crate::ring::machine::tests::harness::identity;
 use crate::ring::settings::Identity;
-use crate::types::{Generation, Incarnation, NodeName, Time};
+use crate::types::{Incarnation, NodeName, Time};
 
 /// Probability, in percent, that a crashed process restarts.
 pub(super) const RESTART_PERCENT: u32 = 70;
@@ -210,18 +211,9 @@ impl World {
             return Ok(());
         }
 
-        let identity = Identity {
-            node: self.processes[process].name.clone(),
-            incarnation_id: Incarnation::id_with_lease(Uuid::from_u128(self.rng.random()), self.timing.lease),
-            generation: Generation::new(1),
-            partitions: self.partitions,
-            zone: None,
-            weight: 1,
-            http: None,
-            version: self.choose_version().to_owned(),
-            replicates: self.replicates,
-            former: None,
-        };
+        let incarnation_id = Incarnation::id_with_lease(Uuid::from_u128(self.rng.random()), self.timing.lease);
+        let plain = identity(self.processes[process].name.clone(), incarnation_id, self.partitions);
+        let identity = Identity { version: self.choose_version().to_owned(), replicates: self.replicates, ..plain };
 
         let lags = std::array::from_fn(|_| one_of(&mut self.rng, &[2, 2, 20, 200, 800]) * MS);
         let node = &mut self.processes[process];

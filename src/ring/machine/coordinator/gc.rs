@@ -90,9 +90,11 @@ fn missed_nodes(view: &View) -> Vec<NodeName> {
 }
 
 pub(crate) fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
-    let Some(plan) = state.current_plan().filter(|_| failure_detector::monitors_all_leases(state)) else {
+    if !failure_detector::monitors_all_leases(state) {
         return Vec::new();
-    };
+    }
+
+    let Some(plan) = state.current_plan() else { return Vec::new() };
 
     let ended = state.view.leases.iter().filter(|(node, seen)| {
         seen.record.state != LeaseState::Live

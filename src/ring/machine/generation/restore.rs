@@ -29,7 +29,7 @@ const OWNER_GRACE_LEASES: u32 = 3;
 /// another reason.
 const MAX_DELAY_LEASES: u32 = 3;
 
-/// What an incarnation knows at its start, from `meta`, its predecessors and its files.
+/// The initial state of an incarnation, from `meta`, its predecessors and its files.
 #[derive(Default)]
 pub(crate) struct Inheritance {
     pub(crate) generation_start: GenerationStart,

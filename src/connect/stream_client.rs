@@ -23,7 +23,7 @@ pub(crate) struct PublishAck {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct ApiError {
+struct JetStreamErrorBody {
     err_code: Option<u64>,
     description: String,
 }
@@ -93,7 +93,7 @@ impl StreamClient {
         let body: Value = serde_json::from_slice(&response).map_err(|error| unparsable(subject, &error))?;
         let Some(error) = body.get("error") else { return Ok(body) };
 
-        let ApiError { err_code, description } = ApiError::deserialize(error).unwrap_or_default();
+        let JetStreamErrorBody { err_code, description } = JetStreamErrorBody::deserialize(error).unwrap_or_default();
         Err(JetStreamError { code: err_code, silence: None, description: format!("{subject}: {description}") })
     }
 

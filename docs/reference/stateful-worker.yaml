@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: nats-ring stateful worker
-  version: "0.6"
+  version: "0.7"
   description: The requests of a sidecar with --state to its worker. Later releases may add fields to them.
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
 

@@ -1,3 +1,4 @@
+# docs/guides/generated-types.md has the options for each generator.
 openapi: 3.1.0
 info:
   title: nats-ring stateful worker
@@ -57,7 +58,7 @@ paths:
         content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/MessageTurn" } } } }
       responses:
         "200":
-          description: One result for each message, in the same order
+          description: One result for each message. Results are matched by key, or by position if they have no keys
           content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/TurnResult" } } } }
 
 components:
@@ -82,13 +83,19 @@ components:
 
     Turn:
       type: object
-      required: [key, state, id, attempt, timer]
+      # `state` and `timer` are always present, but some generators reject null in a required field. Their defaults keep
+      # them required in TypeScript.
+      required: [key, id, attempt]
       properties:
         key: { type: string }
-        state: { description: "The key's state, or null if it has none" }
+        state: { default: null, description: "The key's state, or null if it has none" }
         id: { type: string, description: The same if the turn runs again }
         attempt: { type: integer, format: int64, description: Counts this owner's attempts from 1 }
-        timer: { type: [number, "null"], format: double, description: Seconds until the unnamed timer fires }
+        timer:
+          type: [number, "null"]
+          format: double
+          default: null
+          description: Seconds until the unnamed timer fires
         timers:
           type: object
           additionalProperties: { type: number, format: double }
@@ -131,6 +138,12 @@ components:
       type: object
       additionalProperties: false
       properties:
+        key:
+          type: [string, "null"]
+          description: Repeats the turn's key, so that the results of a batch can have any order. Needs release 0.7
+          # Release 0.6 rejects even a null here, so these make oapi-codegen's and Spring's types omit an unset key.
+          x-omitempty: true
+          x-jackson-json-include-policy: NON_NULL
         state: { description: Replaces the state }
         reply: { description: Is sent to the caller }
         timer: { type: [number, "null"], format: double, description: "Sets the unnamed timer, in seconds from now" }

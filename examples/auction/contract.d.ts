@@ -109,7 +109,10 @@ export interface components {
         };
         Turn: {
             key: string;
-            /** @description The key's state, or null if it has none */
+            /**
+             * @description The key's state, or null if it has none
+             * @default null
+             */
             state: unknown;
             /** @description The same if the turn runs again */
             id: string;
@@ -121,6 +124,7 @@ export interface components {
             /**
              * Format: double
              * @description Seconds until the unnamed timer fires
+             * @default null
              */
             timer: number | null;
             /** @description Seconds until each named timer fires */
@@ -159,6 +163,8 @@ export interface components {
             };
         };
         TurnResult: {
+            /** @description Repeats the turn's key, so that the results of a batch can have any order. Needs release 0.7 */
+            key?: string | null;
             /** @description Replaces the state */
             state?: unknown;
             /** @description Is sent to the caller */
@@ -304,7 +310,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description One result for each message, in the same order */
+            /** @description One result for each message. Results are matched by key, or by position if they have no keys */
             200: {
                 headers: {
                     [name: string]: unknown;

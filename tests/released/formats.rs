@@ -26,6 +26,7 @@ const MESSAGES: &str = include_str!("7d474df/formats/messages.txt");
 const CACHE: &str = include_str!("7d474df/formats/cache.txt");
 const CACHE_OF_0_3: &str = include_str!("cc91e76/formats/cache.txt");
 const CACHE_OF_0_4: &str = include_str!("b0e0416/formats/cache.txt");
+const STATE_EXPORT_OF_0_6: &str = include_str!("ce2247e/formats/export-1-state.jsonl");
 
 /// What the release wrote, or read from the one before: kind, name and text.
 fn lines(file: &str) -> Vec<(&str, &str, &str)> {
@@ -247,5 +248,16 @@ fn every_golden_line_of_the_cache_of_later_releases_is_still_tested() {
     let current = lines(include_str!("../vectors/formats/cache.txt"));
     for (_, name, text) in [CACHE_OF_0_3, CACHE_OF_0_4].into_iter().flat_map(lines) {
         assert!(current.iter().any(|line| (line.1, line.2) == (name, text)), "{name} {text}");
+    }
+}
+
+/// A unit test reads the current file and writes it again unchanged. The last line only counts the records.
+#[test]
+fn every_record_in_the_export_of_0_6_is_still_tested() {
+    let current = Vec::from_iter(include_str!("../vectors/export-1-state.jsonl").lines());
+    let (records, _trailer) = STATE_EXPORT_OF_0_6.trim_end().rsplit_once('\n').unwrap();
+
+    for line in records.lines() {
+        assert!(current.contains(&line), "{line}");
     }
 }

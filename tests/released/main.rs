@@ -95,4 +95,13 @@ mod r6eb1994 {
     }
 }
 
+/// Release 0.6. Its example programs are those of earlier releases, and so are its golden lines, except those of state.
+#[rustfmt::skip]
+#[allow(warnings)]
+#[path = "ce2247e"]
+mod rce2247e {
+    mod doc_examples;
+    mod paths;
+}
+
 mod formats;

@@ -18,6 +18,7 @@ use crate::types::{DedupInfo, Epoch, PartitionId, RequestId, Time, Version};
 
 const GOLDEN: &str = include_str!("../../../../tests/vectors/formats/state.txt");
 const GOLDEN_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/state.txt");
+const GOLDEN_OF_0_6: &str = include_str!("../../../../tests/released/ce2247e/formats/state.txt");
 
 /// The name and bytes of each line of one kind.
 fn golden_lines(file: &'static str, kind: &str) -> Vec<(&'static str, Vec<u8>)> {
@@ -110,7 +111,16 @@ fn rows_are_written_and_read_as_their_golden_bytes() {
 
 #[test]
 fn the_rows_of_0_4_keep_their_meaning() {
-    let released = golden_lines(GOLDEN_OF_0_4, "today");
+    assert_rows_keep_their_meaning(GOLDEN_OF_0_4);
+}
+
+#[test]
+fn the_rows_of_0_6_keep_their_meaning() {
+    assert_rows_keep_their_meaning(GOLDEN_OF_0_6);
+}
+
+fn assert_rows_keep_their_meaning(file: &'static str) {
+    let released = golden_lines(file, "today");
     assert!(!released.is_empty());
 
     for (name, bytes) in released {

@@ -6,13 +6,14 @@
 use std::path::{Path, PathBuf};
 
 /// A release in `tests/previous-version`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
     V0_1,
     V0_2,
     V0_3,
     V0_4,
     V0_5,
+    V0_6,
 }
 
 impl Release {
@@ -24,6 +25,7 @@ impl Release {
             Self::V0_3 => "previous/nats-ring-cc91e76",
             Self::V0_4 => "previous/nats-ring-b0e0416",
             Self::V0_5 => "previous/nats-ring-6eb1994",
+            Self::V0_6 => "previous/nats-ring-ce2247e",
         };
 
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
+use axum::routing::post;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -23,6 +24,8 @@ use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::release::Release;
 use crate::workers::fixture::{LIMIT, WorkerRing, drain, get, settled, until};
+
+mod sends;
 
 const CONSUME: &str = "--consume ORDERS --message-key token:2";
 /// Long enough that each move meets running turns.
@@ -53,13 +56,27 @@ tests_from!(
         a_rolling_upgrade_and_rollback_keeps_exact_totals,
     ]
 );
+tests_from!(
+    from_0_6,
+    V0_6,
+    [
+        the_releases_command_line_says_that_a_timed_out_handler_may_have_run,
+        this_version_recovers_from_the_releases_snapshots_and_log,
+        the_release_recovers_from_this_versions_snapshots_and_log,
+        this_version_imports_the_releases_export,
+        the_release_imports_this_versions_export,
+        a_rolling_upgrade_and_rollback_keeps_exact_totals,
+    ]
+);
 
-/// The worker's response to a request, or `None` for a failure.
-fn respond(path: &str, turn: &Value, accepts_timers: bool) -> Option<Value> {
+/// Returns a worker's response to a request, or `None` for a failure.
+type Handler = fn(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value>;
+
+fn respond(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value> {
     let state = &turn["state"];
 
     match path {
-        "/health" => Some(json!({ "operations": ["add", "respond"], "reads": ["peek"] })),
+        "/health" => Some(json!({ "operations": ["add", "respond"], "reads": ["peek", "hang"] })),
         "/call/peek" => Some(json!({ "reply": state })),
         "/call/respond" => Some(turn["body"]["response"].clone()),
         "/call/add" => {
@@ -71,17 +88,17 @@ fn respond(path: &str, turn: &Value, accepts_timers: bool) -> Option<Value> {
             let misplaced = state["misplaced"].as_u64().unwrap_or(0) + u64::from(turn["body"] != count);
             Some(json!({ "state": { "count": count + 1, "misplaced": misplaced } }))
         }
-        "/timer" if accepts_timers => Some(json!({ "state": "fired" })),
+        "/timer" if accepts_pending => Some(json!({ "state": "fired" })),
         _ => None,
     }
 }
 
-/// A server with the stream `ORDERS`, and one worker for all sidecars. Timers and published messages stay pending until
-/// `accept_pending` is called.
+/// A server with the stream `ORDERS`, and one worker for all sidecars. Timers, sends and published messages stay
+/// pending until `accept_pending` is called. The worker never responds to the operation `hang`.
 struct StatefulFixture {
     billing: WorkerRing,
     worker_url: String,
-    accepts_timers: Arc<AtomicBool>,
+    accepts_pending: Arc<AtomicBool>,
     folder: TempDir,
     _worker: AbortOnDropHandle<()>,
     _server: NatsServer,
@@ -89,28 +106,33 @@ struct StatefulFixture {
 
 impl StatefulFixture {
     async fn new() -> Self {
+        Self::with_handler(respond).await
+    }
+
+    async fn with_handler(handler: Handler) -> Self {
         let server = NatsServer::start();
         let billing = WorkerRing::new(server.url()).await;
         billing.add_stream("ORDERS", json!({})).await;
 
-        let accepts_timers = Arc::new(AtomicBool::new(false));
-        let shared = accepts_timers.clone();
+        let accepts_pending = Arc::new(AtomicBool::new(false));
+        let shared = accepts_pending.clone();
         let serve = move |uri: Uri, body: String| async move {
             tokio::time::sleep(TURN_TIME).await;
             let turn: Value = serde_json::from_str(&body).unwrap_or_default();
 
-            match respond(uri.path(), &turn, shared.load(Ordering::SeqCst)) {
+            match handler(uri.path(), &turn, shared.load(Ordering::SeqCst)) {
                 Some(response) => (StatusCode::OK, response.to_string()),
                 None => (StatusCode::INTERNAL_SERVER_ERROR, String::new()),
             }
         };
 
+        let router = axum::Router::new().route("/call/hang", post(std::future::pending::<()>)).fallback(serve);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let worker_url = format!("http://{}", listener.local_addr().unwrap());
-        let worker = tokio::spawn(async { axum::serve(listener, axum::Router::new().fallback(serve)).await.unwrap() });
+        let worker = tokio::spawn(async { axum::serve(listener, router).await.unwrap() });
 
         let folder = tempfile::tempdir().unwrap();
-        Self { billing, worker_url, accepts_timers, folder, _worker: AbortOnDropHandle::new(worker), _server: server }
+        Self { billing, worker_url, accepts_pending, folder, _worker: AbortOnDropHandle::new(worker), _server: server }
     }
 
     fn path(&self, name: &str) -> String {
@@ -135,14 +157,21 @@ impl StatefulFixture {
         assert_eq!(process.wait_exit(LIMIT).await, Some(0), "{}", process.log());
     }
 
-    /// Increments the key, retrying under the request ID until there is a reply. Returns the count in that reply.
+    /// Increments the key, and returns its new count.
     async fn add(&self, key: &str, id: &str) -> u64 {
+        self.call("add", json!({ "key": key }), id).await
+    }
+
+    /// Retries under the request ID until there is a reply. Returns the count in that reply.
+    async fn call(&self, operation: &str, body: Value, id: &str) -> u64 {
         let mut headers = async_nats::HeaderMap::new();
         headers.insert("Idempotency-Key", id.to_owned());
-        let body = json!({ "key": key }).to_string();
+        let subject = format!("billing.{operation}");
+        let body = body.to_string();
 
         eventually(LIMIT, id, || async {
-            let request = self.billing.client.request_with_headers("billing.add", headers.clone(), body.clone().into());
+            let request =
+                self.billing.client.request_with_headers(subject.clone(), headers.clone(), body.clone().into());
             let payload = request.await.map_err(|error| error.to_string())?.payload;
             let reply: Value = serde_json::from_slice(&payload).unwrap_or_default();
 
@@ -161,7 +190,7 @@ impl StatefulFixture {
     }
 
     async fn accept_pending(&self) {
-        self.accepts_timers.store(true, Ordering::SeqCst);
+        self.accepts_pending.store(true, Ordering::SeqCst);
         self.billing.add_stream("SEEN", json!({})).await;
     }
 
@@ -283,20 +312,21 @@ fn count_snapshots(data_dir: &str) -> usize {
 }
 
 async fn this_version_imports_the_releases_export(release: Release) {
-    migrate(&release.program(), Path::new(PROGRAM), Path::new(PROGRAM)).await;
+    migrate(&release.program(), "", Path::new(PROGRAM), Path::new(PROGRAM)).await;
 }
 
 async fn the_release_imports_this_versions_export(release: Release) {
-    migrate(Path::new(PROGRAM), &release.program(), &release.program()).await;
+    let export_flags = if release < Release::V0_6 { "--without-ids" } else { "" };
+    migrate(Path::new(PROGRAM), export_flags, &release.program(), &release.program()).await;
 }
 
 async fn the_release_runs_a_ring_that_this_version_has_restored(release: Release) {
-    migrate(Path::new(PROGRAM), Path::new(PROGRAM), &release.program()).await;
+    migrate(Path::new(PROGRAM), "", Path::new(PROGRAM), &release.program()).await;
 }
 
 /// Moves a consuming ring of the program `source` to a ring of the program `target` with other partitions, which the
 /// program `consumer` then continues.
-async fn migrate(source: &Path, target: &Path, consumer: &Path) {
+async fn migrate(source: &Path, export_flags: &str, target: &Path, consumer: &Path) {
     let fixture = StatefulFixture::new().await;
     let file = fixture.path("state.jsonl");
 
@@ -305,8 +335,7 @@ async fn migrate(source: &Path, target: &Path, consumer: &Path) {
     fixture.billing.publish_numbers(KEYS, 0..3).await;
     wait_for_totals(&node, 3).await;
 
-    let flags = if target == Path::new(PROGRAM) { "" } else { "--without-ids" };
-    fixture.run(source, &format!("export {file} {flags}")).await;
+    fixture.run(source, &format!("export {file} {export_flags}")).await;
     node.kill9();
 
     let flags = format!("--platform target --partitions 3 --lease 30s --data-dir {}", fixture.path("target"));
@@ -373,6 +402,24 @@ async fn a_rolling_upgrade_and_rollback_keeps_exact_totals(release: Release) {
     for key in 0..KEYS {
         wait_for_state(&nodes[0], &format!("calls-{key}"), json!(rounds.get())).await;
     }
+}
+
+/// `state watch` is the only command that runs a handler.
+async fn the_releases_command_line_says_that_a_timed_out_handler_may_have_run(release: Release) {
+    let old = release.program();
+    let fixture = StatefulFixture::new().await;
+    let _node = fixture.start(Path::new(PROGRAM), "--partitions 1 --lease 30s --call-timeout 1s").await;
+
+    // The owner abandons a watched read after half of `--timeout`, which must not come first.
+    let command = fixture.billing.command_of(&old, "state watch a hang --timeout 20s");
+    let watch = NodeProcess::spawn_command("watch", command);
+    let failure = watch.wait_log("failed: ", LIMIT).await;
+
+    for expected in ["nothing was committed", "the handler may have run", "Idempotency-Key"] {
+        assert!(failure.contains(expected), "{failure}");
+    }
+
+    assert!(!watch.log().contains("safe to retry"), "{}", watch.log());
 }
 
 async fn a_watch_names_the_cause_until_its_owner_is_upgraded(release: Release) {

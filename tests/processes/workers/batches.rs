@@ -5,9 +5,13 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::fake_worker::{FakeWorker, Fault};
-use super::fixture::{WorkerRing, shows, until};
+use super::fixture::{LIMIT, WorkerRing, shows, until};
 use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::common::ports::free_ports;
 
+/// Commands run in `examples/workers`.
+pub const CLOSING_WORKER: &str = "python3 ../../tests/processes/workers/apps/closes_connections.py";
 const FLAGS: &str = "--consume ORDERS --partitions 1 --lease 10s --worker-timeout 20s --dead-letter dead.x";
 
 async fn start(server: &NatsServer, batch_size: usize) -> (WorkerRing, FakeWorker) {
@@ -123,4 +127,34 @@ async fn a_message_that_restarts_the_worker_is_in_only_one_batch() {
 
     let fatal = batches(&worker).into_iter().filter(|batch| batch.iter().any(|item| item["key"] == "orders.bad"));
     assert_eq!(Vec::from_iter(fatal.map(|batch| batch.len() > 1)), [true, false, false, false]);
+}
+
+/// Waits until the node, whose worker is `CLOSING_WORKER`, has consumed `count` messages.
+pub async fn assert_interrupted_batches_are_repeated_whole(node: &NodeProcess, count: usize) {
+    shows(node, "/metrics", &format!("consumer_messages_total {count}\n")).await;
+    node.drain(LIMIT).await;
+
+    let log = node.log();
+    assert!(!log.contains("a batch failed"));
+
+    let interrupted = Vec::from_iter(log.lines().filter_map(|line| line.strip_prefix("closed the connection of ")));
+    assert!(!interrupted.is_empty());
+
+    for sequences in interrupted {
+        assert!(log.contains(&format!("handled {sequences}")), "{sequences}");
+    }
+}
+
+#[tokio::test]
+async fn a_batch_whose_kept_alive_connection_closes_is_sent_again_whole() {
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    billing.add_stream("ORDERS", json!({})).await;
+    billing.add_stream("DEAD", json!({})).await;
+    billing.publish_numbers(20, 0..5).await;
+
+    let url = format!("http://127.0.0.1:{}", free_ports(1)[0]);
+    let node = billing.sidecar("w1", &url, &format!("{FLAGS} -- {CLOSING_WORKER}"));
+
+    assert_interrupted_batches_are_repeated_whole(&node, 100).await;
 }

@@ -50,6 +50,8 @@ impl Received {
 #[derive(Debug, Clone, Copy)]
 pub enum Fault {
     Status(u16),
+    /// 429 with this `Retry-After`.
+    RateLimit(&'static str),
     Hang,
     NoInstance,
     Oversized,
@@ -168,6 +170,9 @@ fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) 
     let response = match state.faults.get(&*request.path).or(rejection) {
         Some(Fault::Status(status)) => {
             (StatusCode::from_u16(*status).unwrap(), instance, "broken\r\nworker").into_response()
+        }
+        Some(Fault::RateLimit(delay)) => {
+            (StatusCode::TOO_MANY_REQUESTS, instance, [("retry-after", *delay)], "slow down").into_response()
         }
         Some(Fault::Hang) => return (Duration::from_secs(3600), ().into_response()),
         Some(Fault::NoInstance) => "0".into_response(),

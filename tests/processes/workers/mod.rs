@@ -12,6 +12,7 @@ mod fake_worker;
 mod fixture;
 mod frameworks;
 mod prepare;
+mod rate_limits;
 mod rolling_deploy;
 mod sidecar;
 mod stateful;

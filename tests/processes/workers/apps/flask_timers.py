@@ -10,7 +10,7 @@ app = Flask(__name__)
 
 @app.get("/health")
 def health():
-    return {"operations": ["arm", "exit", "block", "find", "missing"]}
+    return {"operations": ["arm", "exit", "block", "pause", "find", "missing"]}
 
 
 @app.post("/call/arm")
@@ -21,6 +21,12 @@ def arm():
 @app.post("/call/block")
 def block():
     time.sleep(9)
+    return {}
+
+
+@app.post("/call/pause")
+def pause():
+    time.sleep(1)
     return {}
 
 
@@ -42,4 +48,5 @@ def timer():
 
 @app.post("/call/exit")
 def exit_process():
+    time.sleep(request.json["body"].get("seconds", 0))
     os._exit(1)

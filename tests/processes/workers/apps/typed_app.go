@@ -1,4 +1,5 @@
 // The cart of typed_app.py, with structs that have no omitempty. Its messages are slow, panic or exit.
+// A call that adds the item "panic" panics too, unless the file "fixed" exists in CONTROL at startup.
 package main
 
 import (
@@ -46,11 +47,18 @@ func handle(path string, decide func(turn) result) {
 }
 
 func main() {
+	_, err := os.Stat(os.Getenv("CONTROL") + "/fixed")
+	isFixed := err == nil
+
 	http.HandleFunc("/health", func(w http.ResponseWriter, _ *http.Request) {
 		json.NewEncoder(w).Encode(health{Operations: []string{"add", "arm", "look", "forget"}, Nulls: "ignore"})
 	})
 
 	handle("/call/add", func(t turn) result {
+		if t.Body.Item == "panic" && !isFixed {
+			panic("a bug in the handler")
+		}
+
 		return result{State: &cart{append(t.State.Items, t.Body.Item), t.State.Balance + t.Body.By}}
 	})
 	handle("/call/arm", func(t turn) result { return result{Timer: &t.Body.Seconds} })

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 CONTROL = Path(os.environ["CONTROL"])
 IS_FIXED = (CONTROL / "fixed").exists()
-OPERATIONS = ["add", "arm", "forget", "fail", "fail_later", "decide"]
+OPERATIONS = ["add", "add_slowly", "arm", "forget", "fail", "fail_later", "decide"]
 
 app = FastAPI()
 
@@ -69,6 +69,13 @@ def add(turn: Turn) -> Result:
     cart.items.append(turn.body.item)
     cart.balance += turn.body.by
     return Result(state=cart)
+
+
+@app.post("/call/add_slowly")
+def add_slowly(turn: Turn) -> Result:
+    record(turn)
+    time.sleep(turn.body.seconds)
+    return add(turn)
 
 
 @app.post("/call/arm")

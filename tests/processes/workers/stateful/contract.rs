@@ -106,6 +106,64 @@ async fn a_bad_or_oversized_response_changes_nothing_and_its_error_names_the_cau
 }
 
 #[tokio::test]
+async fn a_result_may_repeat_the_key_of_its_turn_but_no_other() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+
+    for result in [json!({ "key": "alice", "state": 1 }), json!({ "key": null, "state": 2 })] {
+        let answer = ring.respond("w1", "alice", &result.to_string()).await;
+
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        assert_eq!(ring.state("w1", "alice").await, result["state"]);
+    }
+
+    let misdirected = ring.respond("w1", "alice", r#"{"key":"bob","state":3}"#).await;
+
+    assert_error(&misdirected, "internal", "alice");
+    assert_error(&misdirected, "internal", "bob");
+    assert_eq!([ring.state("w1", "alice").await, ring.state("w1", "bob").await], [json!(2), Value::Null]);
+}
+
+#[tokio::test]
+async fn the_error_for_a_compressed_result_names_the_encoding() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let call = json!({ "key": "a", "text": r#"{"state":1}"#, "headers": { "Content-Encoding": "gzip" } });
+
+    let answer = ring.call("w1", "respond", &call).await;
+
+    assert_error(&answer, "internal", "gzip");
+    assert_error(&answer, "internal", "compress");
+    assert_eq!(ring.state("w1", "a").await, Value::Null);
+}
+
+#[tokio::test]
+async fn the_error_for_a_compressed_health_response_names_the_encoding() {
+    let mut ring = StatefulRing::new().await;
+    std::fs::write(ring.folder_of("w1").join("zipped"), "").unwrap();
+
+    let node = ring.spawn("w1", PATIENT, SCRIPTED);
+    node.wait_exit(LIMIT).await;
+
+    let log = node.log();
+    assert!(log.lines().any(|line| line.contains("gzip") && line.contains("compress")), "{log}");
+}
+
+#[tokio::test]
+async fn the_error_for_nan_or_infinity_in_a_result_names_the_value() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+
+    // As Python's `json.dumps` writes them.
+    for (result, cause) in [
+        (r#"{"state": {"mean": NaN}}"#, "NaN"),
+        (r#"{"state": 1, "timer": Infinity}"#, "Infinity"),
+        (r#"{"state": 1, "reply": [-Infinity]}"#, "Infinity"),
+    ] {
+        assert_error(&ring.respond("w1", "a", result).await, "internal", cause);
+    }
+
+    assert_eq!(ring.state("w1", "a").await, Value::Null);
+}
+
+#[tokio::test]
 async fn messages_wait_for_their_stream_and_then_arrive_in_order() {
     let ring = StatefulRing::start(2, &format!("{PATIENT} --publish events.>"), SCRIPTED).await;
 

@@ -13,7 +13,7 @@ use crate::common::cli::root;
 use crate::common::skip::skip;
 use crate::workers::fixture::{LIMIT, get, shows, until};
 
-const FASTAPI: &str = "python3 -m uvicorn --port $PORT --app-dir ../../tests/processes/workers/apps typed_app:app";
+pub const FASTAPI: &str = "python3 -m uvicorn --port $PORT --app-dir ../../tests/processes/workers/apps typed_app:app";
 const EXPRESS: &str = "node ../../tests/processes/workers/apps/typed_app.cjs";
 
 async fn start(nodes: usize, flags: &str, worker: &str) -> StatefulRing {
@@ -89,7 +89,7 @@ async fn javascript_classes_lose_nothing() {
     assert_typed_responses_lose_nothing(EXPRESS).await;
 }
 
-fn build_go_worker(folder: &Path) -> String {
+pub fn build_go_worker(folder: &Path) -> String {
     let worker = folder.join("typed_app").display().to_string();
 
     let mut build = Command::new("go");

@@ -27,6 +27,11 @@ pub struct StatefulRing {
     folder: TempDir,
 }
 
+pub struct NodePair {
+    pub owner: &'static str,
+    pub other: &'static str,
+}
+
 impl StatefulRing {
     pub async fn new() -> Self {
         let cluster = Cluster::start();
@@ -45,6 +50,20 @@ impl StatefulRing {
 
         ring.settled().await;
         ring
+    }
+
+    /// Starts two nodes with one partition, so that all keys have the same owner.
+    pub async fn start_pair(flags: &str, worker: &str) -> (Self, NodePair) {
+        let mut ring = Self::new().await;
+
+        for name in ["w1", "w2"] {
+            ring.spawn(name, &format!("--partitions 1 {flags}"), worker);
+        }
+
+        ring.settled().await;
+
+        let (owner, other) = if ring.owner("w1", "a").await == "w1" { ("w1", "w2") } else { ("w2", "w1") };
+        (ring, NodePair { owner, other })
     }
 
     /// The node's own folder, which its worker knows as `CONTROL`.
@@ -126,6 +145,13 @@ impl StatefulRing {
         self.call(name, "respond", &json!({ "key": key, "text": text })).await
     }
 
+    /// The IDs of the key's turns that the node's scripted worker has recorded, one for each run.
+    pub fn recorded_ids(&self, name: &str, key: &str) -> Vec<String> {
+        let lines = std::fs::read_to_string(self.folder_of(name).join("ids")).unwrap_or_default();
+
+        lines.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).map(str::to_owned).collect()
+    }
+
     pub async fn state(&self, name: &str, key: &str) -> Value {
         get(self.node(name), &format!("/v1/state/{key}")).await.json()["state"].clone()
     }
@@ -165,6 +191,19 @@ impl StatefulRing {
 pub fn assert_error(answer: &Answer, code: &str, cause: &str) {
     let error = &answer.json()["error"];
     assert!(error["code"] == code && error["message"].as_str().unwrap().contains(cause), "{}", answer.text());
+}
+
+/// Asserts that the error tells the caller how to retry a call whose handler may have had effects outside the ring.
+#[track_caller]
+pub fn assert_handler_may_have_run(answer: &Answer) {
+    for phrase in ["nothing was committed", "the handler may have run", "Idempotency-Key"] {
+        assert_error(answer, "unavailable", phrase);
+    }
+
+    let body = answer.json();
+    let message = body["error"]["message"].as_str().unwrap();
+    assert!(message.starts_with("not executed: ") && !message.contains("safe to retry"), "{message}");
+    assert_eq!(answer.status, 503);
 }
 
 /// Signals the process group of the node's worker.

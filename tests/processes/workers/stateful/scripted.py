@@ -1,9 +1,13 @@
 """A stateful worker whose calls say how it responds.
 
 In the folder CONTROL, the file `down` makes it fail its health checks, and `operations` lists further operations.
-`broken` makes it fail a `peek` without a body. The variable BATCH makes it take batches.
+`broken` makes it fail a `peek` without a body, and `zipped` makes it compress all responses. A turn with `record` in
+its body appends its key and ID to the file `ids`.
+
+The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 """
 
+import gzip
 import json
 import os
 import threading
@@ -13,6 +17,26 @@ from pathlib import Path
 
 CONTROL = Path(os.environ["CONTROL"])
 ONE_THREAD = threading.Lock()
+
+
+def with_keys(turns, results, mode):
+    """The results of an invalid batch have the state -1, which shows if one of them commits."""
+    keyed = [{"key": turn["key"], **json.loads(result)} for turn, result in zip(turns, results, strict=True)]
+    if len(keyed) == 1:
+        return keyed
+
+    print(f"a batch has {mode} keys", flush=True)
+    *rest, last = [{**result, "state": -1} for result in keyed]
+
+    return {
+        "sorted": sorted(keyed, key=lambda result: result["key"], reverse=True),
+        "null": [{**result, "key": None} for result in keyed],
+        "no": [json.loads(result) for result in results],
+        "missing": rest,
+        "repeated": [*rest, rest[0]],
+        "unknown": [*rest, {**last, "key": "stranger"}],
+        "mixed": [*rest, {"state": -1}],
+    }[mode]
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -28,7 +52,12 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self):
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
-        self.respond(*(self.run_batch(text) if self.path == "/messages" else self.run_turn(text)))
+        response = self.run_batch(text) if self.path == "/messages" else self.run_turn(text)
+
+        if response is None:
+            self.close_connection = True
+        else:
+            self.respond(*response)
 
     def run_batch(self, text):
         turns = json.loads(text)
@@ -45,13 +74,25 @@ class Handler(BaseHTTPRequestHandler):
 
             results.append(result)
 
+        if "RESULT_KEYS" in os.environ:
+            return 200, json.dumps(with_keys(turns, results, os.environ["RESULT_KEYS"]))
+
         return 200, f"[{','.join(results)}]"
 
     def run_turn(self, text):
         turn = json.loads(text)
         body = turn.get("body")
+        options = body if isinstance(body, dict) else {}
 
-        if self.path == "/timer" and turn["state"] == "poison":
+        if options.get("record"):
+            with open(CONTROL / "ids", "a") as file:
+                file.write(f"{turn['key']} {turn['id']}\n")
+
+        if options.get("disconnect"):
+            return None
+        elif "result" in options:
+            return 200, json.dumps(options["result"])
+        elif self.path == "/timer" and turn["state"] == "poison":
             os._exit(1)
         elif self.path == "/call/hidden" or "name" in turn:
             return 200, json.dumps({"state": {**turn, "trace": self.headers["traceparent"]}})
@@ -63,7 +104,8 @@ class Handler(BaseHTTPRequestHandler):
             reply = [turn["state"], *turn.get("headers", {}).values()]
             return 500 if (CONTROL / "broken").exists() else 200, json.dumps({"reply": reply})
         elif self.path in ("/call/respond", "/call/peek"):
-            return body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0))
+            response = body["text"].replace("FILLER", "x" * body.get("filler", 0))
+            return body.get("status", 200), response, body.get("headers")
         elif body == "fail once":
             return 500 if turn["attempt"] == 1 else 200, json.dumps({"state": 1000})
         elif body == "fail" or turn["state"] == "not a number":
@@ -84,11 +126,16 @@ class Handler(BaseHTTPRequestHandler):
             count = (turn["state"] or 0) + body["by"]
             return 200, json.dumps({"state": count, "reply": {"count": count}})
 
-    def respond(self, status, text):
+    def respond(self, status, text, headers=None):
+        headers = {"Content-Encoding": "gzip"} if (CONTROL / "zipped").exists() else headers or {}
+        content = gzip.compress(text.encode()) if "Content-Encoding" in headers else text.encode()
+
         self.send_response_only(status)
-        self.send_header("Content-Length", str(len(text.encode())))
+        for name, value in {**headers, "Content-Length": len(content)}.items():
+            self.send_header(name, str(value))
+
         self.end_headers()
-        self.wfile.write(text.encode())
+        self.wfile.write(content)
 
 
 ThreadingHTTPServer.request_queue_size = 256

@@ -174,17 +174,40 @@ async fn a_call_that_keeps_killing_the_worker_is_held_while_other_calls_continue
 }
 
 #[tokio::test]
-async fn a_call_that_kills_one_of_several_gunicorn_processes_is_held() {
+async fn a_call_that_kills_a_gunicorn_process_with_no_other_request_is_not_held() {
     require_frameworks();
 
-    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), &format!("{FLASK_TIMERS} -w 4")).await;
-    let exit = async || ring.call("w1", "exit", &json!({ "key": "a" })).await;
+    // Enough processes that one is always ready for the health check.
+    let worker = format!("{FLASK_TIMERS} --preload -w 12");
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), &worker).await;
 
-    for _ in 0..3 {
-        assert_error(&exit().await, "unavailable", "no valid response");
+    for _ in 0..4 {
+        assert_error(&ring.call("w1", "exit", &json!({ "key": "a" })).await, "unavailable", "no valid response");
     }
+}
 
-    assert_error(&exit().await, "unavailable", "failed 3 times during this call");
+#[tokio::test]
+async fn a_call_that_kills_a_gunicorn_process_with_other_requests_is_held() {
+    require_frameworks();
+
+    let worker = format!("{FLASK_TIMERS} --preload -w 2 --threads 16");
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), &worker).await;
+    let exit = json!({ "key": "culprit", "seconds": 0.3 });
+
+    let pause = async |key: usize| {
+        eventually(LIMIT, "an innocent call succeeds", || async {
+            let answer = ring.call("w1", "pause", &json!({ "key": format!("k{key}") })).await;
+            (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
+        })
+        .await;
+    };
+
+    // gunicorn chooses the process, so the call breaks others only in some rounds.
+    eventually(LIMIT, "the call is held", || async {
+        let (_, answer) = tokio::join!(join_all((0..8).map(&pause)), ring.call("w1", "exit", &exit));
+        answer.text().contains("times during this call, so it is held").then_some(()).ok_or_else(|| answer.text())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,0 +1,27 @@
+//! The `Retry-After` of a worker without state.
+
+use super::fake_worker::{FakeWorker, Fault};
+use super::fixture::{WorkerRing, add, settled};
+use crate::common::nats_server::NatsServer;
+
+#[tokio::test]
+async fn callers_get_the_workers_retry_after_through_any_node() {
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    let worker = FakeWorker::start().await;
+    worker.state().faults.insert("/call/add", Fault::RateLimit("3600"));
+
+    let flags = "--partitions 1 --lease 10s --worker-timeout 20s";
+    let nodes = ["w1", "w2"].map(|name| billing.sidecar(name, &worker.url, flags));
+    settled(&nodes.each_ref()).await;
+
+    for node in &nodes {
+        let answer = add(node, "a", 1).await;
+
+        assert_eq!(answer.json()["error"]["code"], "overloaded");
+        assert_eq!((answer.status, answer.header("retry-after")), (429, "3600"));
+    }
+
+    let response = billing.client.request("billing.add", r#"{"key":"a","by":1}"#.into()).await.unwrap();
+    assert_eq!(response.headers.unwrap().get("Retry-After").unwrap().as_str(), "3600");
+}

@@ -1,0 +1,149 @@
+//! Workers that die, stop or panic during a call.
+
+use futures::future::join_all;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::examples::require_frameworks;
+use super::failing_handlers::{FASTAPI, build_go_worker};
+use super::fixture::{
+    NodePair, PATIENT, SCRIPTED, StatefulRing, assert_error, assert_handler_may_have_run, signal_worker,
+};
+use crate::common::eventually::eventually;
+use crate::workers::fixture::{LIMIT, until};
+
+const UVICORN_HAS_EXITED: &str = "Finished server process";
+
+#[tokio::test]
+async fn the_deadlines_error_says_whether_the_call_reached_a_worker_that_stays_down() {
+    let worker = format!(r#"sh -c 'test ! -e "$CONTROL/down" && exec {SCRIPTED}'"#);
+    let (ring, nodes) = StatefulRing::start_pair("--lease 10s --worker-timeout 60s --call-timeout 15s", &worker).await;
+    let entrances = [nodes.owner, nodes.other];
+
+    let interrupted = entrances.map(async |entrance| {
+        ring.call(entrance, "add", &json!({ "key": entrance, "record": true, "by": 1, "sleep": 600 })).await
+    });
+
+    let kill_and_call = async {
+        until("both turns are running", || entrances.iter().all(|key| !ring.recorded_ids(nodes.owner, key).is_empty()))
+            .await;
+
+        std::fs::write(ring.folder_of(nodes.owner).join("down"), "").unwrap();
+        signal_worker(ring.node(nodes.owner), Signal::KILL);
+        ring.node(nodes.owner).wait_log("restarting the worker", LIMIT).await;
+
+        let call = async |entrance| ring.call(entrance, "echo", &json!({ "key": format!("unsent-{entrance}") })).await;
+        join_all(entrances.map(call)).await
+    };
+
+    let (interrupted, unsent) = tokio::join!(join_all(interrupted), kill_and_call);
+
+    for answer in &unsent {
+        assert_error(answer, "unavailable", "safe to retry");
+        assert!(!answer.text().contains("may have run"), "{}", answer.text());
+    }
+
+    for answer in &interrupted {
+        assert_handler_may_have_run(answer);
+    }
+}
+
+async fn start_uvicorn() -> (StatefulRing, NodePair) {
+    require_frameworks();
+
+    StatefulRing::start_pair("--lease 10s --worker-timeout 4s --call-timeout 80s", FASTAPI).await
+}
+
+fn has_run_a_slow_turn(ring: &StatefulRing, name: &str) -> bool {
+    ring.folder_of(name).join("turns").exists()
+}
+
+#[tokio::test]
+async fn a_turn_that_a_stopping_uvicorn_still_runs_fails_and_lets_its_partition_move() {
+    let (ring, nodes) = start_uvicorn().await;
+    let owner = ring.node(nodes.owner);
+    let slow_call = json!({ "key": "slow", "by": 1, "seconds": 25 });
+
+    let stop_and_call = async {
+        until("the turn is running", || has_run_a_slow_turn(&ring, nodes.owner)).await;
+
+        signal_worker(owner, Signal::TERM);
+        owner.wait_log("the worker is down", LIMIT).await;
+
+        let answer = ring.call(nodes.other, "add", &json!({ "key": "neighbour", "by": 1 })).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        assert!(!owner.log().contains(UVICORN_HAS_EXITED), "another key has waited for the slow turn");
+    };
+
+    let (slow_answer, ()) = tokio::join!(ring.call(nodes.other, "add_slowly", &slow_call), stop_and_call);
+    assert_ne!(slow_answer.status, 200, "the slow turn has committed");
+    assert_handler_may_have_run(&slow_answer);
+
+    owner.wait_log(UVICORN_HAS_EXITED, LIMIT).await;
+    assert_eq!(ring.state(nodes.other, "slow").await, Value::Null);
+}
+
+#[tokio::test]
+async fn a_drain_with_a_healthy_worker_waits_for_a_running_turn() {
+    let (ring, nodes) = start_uvicorn().await;
+    let slow_call = json!({ "key": "slow", "by": 1, "seconds": 10 });
+
+    let drain = async {
+        until("the turn is running", || has_run_a_slow_turn(&ring, nodes.owner)).await;
+        ring.node(nodes.owner).drain(LIMIT).await;
+    };
+
+    let (answer, ()) = tokio::join!(ring.call(nodes.other, "add_slowly", &slow_call), drain);
+
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    assert_eq!(ring.state(nodes.other, "slow").await["balance"], 1);
+    assert!(!has_run_a_slow_turn(&ring, nodes.other));
+}
+
+/// Lets a call of each key panic ten times, all keys at once. Then deploys a fix, and retries each call once.
+async fn assert_panics_hold_no_call(keys: usize) {
+    let mut ring = StatefulRing::new().await;
+    let worker = build_go_worker(&ring.folder_of("files"));
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} --call-timeout 30s"), &worker);
+    ring.settled().await;
+
+    let add = async |key: usize| {
+        let call = json!({ "key": format!("k{key}"), "item": "panic" }).to_string();
+        ring.call_with("w1", "add", &[("Idempotency-Key", "7")], call.as_bytes()).await
+    };
+
+    for _ in 0..10 {
+        for answer in join_all((0..keys).map(&add)).await {
+            assert!(answer.status == 503 && !answer.text().contains("is held"), "{}", answer.text());
+        }
+    }
+
+    deploy_fix(&ring).await;
+
+    for key in 0..keys {
+        let answer = add(key).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    }
+}
+
+async fn deploy_fix(ring: &StatefulRing) {
+    std::fs::write(ring.folder_of("w1").join("fixed"), "").unwrap();
+    signal_worker(ring.node("w1"), Signal::TERM);
+    ring.node("w1").wait_log("restarting the worker", LIMIT).await;
+
+    eventually(LIMIT, "the fixed worker responds", || async {
+        let answer = ring.call("w1", "look", &json!({ "key": "healthy" })).await;
+        (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_that_keeps_panicking_in_go_is_not_held_and_succeeds_at_once_after_a_fix() {
+    assert_panics_hold_no_call(1).await;
+}
+
+#[tokio::test]
+async fn calls_that_keep_panicking_together_in_go_are_not_held_and_succeed_at_once_after_a_fix() {
+    assert_panics_hold_no_call(20).await;
+}

@@ -72,6 +72,7 @@ test-tools: clients ## install every tool the tests use, so that none is skipped
 	@scripts/databases.sh
 	@scripts/nginx.sh
 	@scripts/browser.sh
+	@scripts/openapi_generator.sh
 	@scripts/promtool.sh
 	@scripts/compose.sh
 	@scripts/dist_tools.sh

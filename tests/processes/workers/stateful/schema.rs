@@ -50,6 +50,7 @@ async fn the_document_describes_every_kind_of_request() {
     }
 
     assert_eq!(violations(&turns), vec![None; 6]);
+    assert!(turns.iter().all(|(_, turn)| turn.get("state").is_some() && turn.get("timer").is_some()), "{turns:?}");
     assert!(violations(&[("TimerTurn", turns[1].1.clone())])[0].is_some(), "an undocumented field passes");
 }
 
@@ -64,6 +65,9 @@ async fn the_document_and_the_sidecar_accept_the_same_results() {
         json!({ "clear": ["state", "timer", "timers", "timer:a"] }),
         json!({ "send": [{ "key": "b", "operation": "hidden", "body": {}, "body_base64": null }] }),
         json!({ "publish": [{ "subject": "seen.a", "body": null, "body_base64": "AA==", "headers": { "a": "b" } }] }),
+        json!({ "key": "a" }),
+        json!({ "key": null }),
+        json!({ "key": 1 }),
         json!({ "stat": 1 }),
         json!({ "timer": "1s" }),
         json!({ "clear": ["states"] }),
@@ -73,7 +77,7 @@ async fn the_document_and_the_sidecar_accept_the_same_results() {
     ];
 
     let violations = violations(&results.clone().map(|result| ("TurnResult", result)));
-    assert_eq!(violations.iter().flatten().count(), 6, "{violations:?}");
+    assert_eq!(violations.iter().flatten().count(), 7, "{violations:?}");
 
     for (result, violation) in results.iter().zip(violations) {
         let answer = ring.respond("w1", "a", &result.to_string()).await;

@@ -10,12 +10,12 @@ const delays = [];
 let handled = 0;
 let printed = -1;
 
-/** @param {{state?: number | null, body?: {at?: number}}} message @returns {unknown} */
-function handle({ state, body }) {
+/** @param {{key?: string, state?: number | null, body?: {at?: number}}} message @returns {unknown} */
+function handle({ key, state, body }) {
   handled += 1;
   if (body?.at) delays.push(Number(process.hrtime.bigint() / 1000n) - body.at);
 
-  return { state: (state ?? 0) + 1 };
+  return { key, state: (state ?? 0) + 1 };
 }
 
 /** @param {string | undefined} path @param {string} body @returns {unknown} */

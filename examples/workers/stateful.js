@@ -5,7 +5,7 @@
 const { createServer } = require("node:http");
 const { text } = require("node:stream/consumers");
 
-/** @typedef {{state: number | null, body?: {by?: unknown}}} Turn */
+/** @typedef {{key: string, state: number | null, body?: {by?: unknown}}} Turn */
 
 /** @type {(path: string, turn: Turn) => [number, unknown]} */
 function handle(path, { state, body }) {
@@ -25,7 +25,7 @@ function handleBatch(turns) {
   const responses = turns.map((turn) => handle("/call/add", turn));
   const failure = responses.find(([status]) => status !== 200);
 
-  return failure ?? [200, responses.map(([, result]) => result)];
+  return failure ?? [200, responses.map(([, result], index) => Object.assign({ key: turns[index].key }, result))];
 }
 
 createServer(async (request, response) => {

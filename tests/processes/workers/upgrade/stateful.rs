@@ -60,7 +60,7 @@ tests_from!(
     from_0_6,
     V0_6,
     [
-        the_releases_command_line_says_that_a_timed_out_handler_may_have_run,
+        the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run,
         this_version_recovers_from_the_releases_snapshots_and_log,
         the_release_recovers_from_this_versions_snapshots_and_log,
         this_version_imports_the_releases_export,
@@ -76,7 +76,7 @@ fn respond(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value> {
     let state = &turn["state"];
 
     match path {
-        "/health" => Some(json!({ "operations": ["add", "respond"], "reads": ["peek", "hang"] })),
+        "/health" => Some(json!({ "operations": ["add", "respond", "hang"], "reads": ["peek"] })),
         "/call/peek" => Some(json!({ "reply": state })),
         "/call/respond" => Some(turn["body"]["response"].clone()),
         "/call/add" => {
@@ -404,22 +404,28 @@ async fn a_rolling_upgrade_and_rollback_keeps_exact_totals(release: Release) {
     }
 }
 
-/// `state watch` is the only command that runs a handler.
-async fn the_releases_command_line_says_that_a_timed_out_handler_may_have_run(release: Release) {
-    let old = release.program();
+/// The release's command line cannot get this error, because none of its commands calls a handler that writes.
+async fn the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run(release: Release) {
+    const FLAGS: &str = "--partitions 1 --lease 30s";
+
+    let program = release.program();
     let fixture = StatefulFixture::new().await;
-    let _node = fixture.start(Path::new(PROGRAM), "--partitions 1 --lease 30s --call-timeout 1s").await;
+    let owner = fixture.start(Path::new(PROGRAM), &format!("{FLAGS} --call-timeout 1s")).await;
 
-    // The owner abandons a watched read after half of `--timeout`, which must not come first.
-    let command = fixture.billing.command_of(&old, "state watch a hang --timeout 20s");
-    let watch = NodeProcess::spawn_command("watch", command);
-    let failure = watch.wait_log("failed: ", LIMIT).await;
+    // The caller's deadline must not come before the owner's.
+    let command = fixture.command(&program, "w2", &format!("{FLAGS} --call-timeout 20s"));
+    let old = NodeProcess::spawn_command("w2", command);
+    settled(&[&owner, &old]).await;
+    assert_eq!(get(&old, "/owner?key=a").await.json()["owner"], "w1");
 
-    for expected in ["nothing was committed", "the handler may have run", "Idempotency-Key"] {
-        assert!(failure.contains(expected), "{failure}");
+    let answer = Http::new().post(&old.url("/v1/call/hang").await, &json!({ "key": "a" })).await.unwrap();
+    let error = answer.text();
+
+    for expected in ["within 1s", "nothing was committed", "the handler may have run", "Idempotency-Key"] {
+        assert!(error.contains(expected), "no '{expected}' in {error}");
     }
 
-    assert!(!watch.log().contains("safe to retry"), "{}", watch.log());
+    assert!(!error.contains("safe to retry"), "{error}");
 }
 
 async fn a_watch_names_the_cause_until_its_owner_is_upgraded(release: Release) {

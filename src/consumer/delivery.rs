@@ -18,11 +18,11 @@ use super::jetstream::lookup::MessageLookup;
 use super::key::{KEY_MAX_BYTES, MessageKey};
 use super::letters::{DeadLetter, LetterStore};
 use super::relay::position_store::AlreadyFailed;
-use super::scheduler::{BlockedMessage, MessageFailure};
+use super::scheduler::{BlockedMessage, FailingMessage};
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{Backoff, ErrorCode, lazy_timeout};
+use crate::types::{AttemptRecord, Backoff, ErrorCode, lazy_timeout};
 
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -38,6 +38,7 @@ struct FailureHistory {
     /// Those that count towards the limit.
     counted: u32,
     last_reason: String,
+    attempts: AttemptRecord,
 }
 
 /// Runs the messages that the scheduler releases. Returns once `stop` is cancelled and the running calls have ended.
@@ -97,6 +98,10 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
             partition.consumer.handled.fetch_add(1, Ordering::Relaxed);
             break;
         };
+
+        if failures.attempts.failures == 0 {
+            failures.attempts = AttemptRecord::new(started_at);
+        }
 
         // Boxed, because this future is created and moved for every message.
         if Box::pin(handle_failure(partition, stop, lane, &message, error, &mut failures)).await {
@@ -227,14 +232,11 @@ async fn handle_failure(
     let backoff = Backoff::new(settings.retry_delay, RETRY_DELAY_MAX.max(settings.retry_delay));
     let delay = backoff.delay_after(attempts - 1);
 
-    let last_failure = MessageFailure {
-        key: message.key.clone(),
-        sequence,
-        subject: message.subject.clone(),
-        attempts: message.attempt,
-        error: failure.error.clone(),
-        retry_at: consumer.clock.now() + delay,
-    };
+    failures.attempts.record_failure(Some(&failure.error), consumer.clock.now() + delay);
+
+    let subject = message.subject.clone();
+    let last_failure =
+        FailingMessage { key: message.key.clone(), sequence, subject, attempts: failures.attempts.clone() };
     partition.progress().scheduler.record_failure(lane, last_failure);
 
     if message.attempt >= max_attempts {

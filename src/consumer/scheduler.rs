@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::{Checkpoint, LaneId};
-use crate::types::Time;
+use crate::types::AttemptRecord;
 
 /// The buffer that a partition has whatever the others use.
 const BUFFER_MESSAGES: usize = 256;
@@ -43,22 +43,20 @@ pub(super) struct BlockedMessage {
     pub(super) error: String,
 }
 
-/// The last failed attempt of a message on this owner.
+/// A message that has failed on this owner.
 #[derive(Clone)]
-pub(crate) struct MessageFailure {
+pub(crate) struct FailingMessage {
     pub(crate) key: String,
     pub(crate) sequence: u64,
     pub(crate) subject: String,
-    pub(crate) attempts: u32,
-    pub(crate) error: String,
-    pub(crate) retry_at: Time,
+    pub(crate) attempts: AttemptRecord,
 }
 
 /// The unfinished messages of one key that its owner has read.
 pub(crate) struct LaneBacklog {
     pub(crate) count: u64,
     pub(crate) first_sequence: u64,
-    pub(crate) failure: Option<MessageFailure>,
+    pub(crate) failure: Option<FailingMessage>,
 }
 
 struct KeyLane<T> {
@@ -72,7 +70,7 @@ struct KeyLane<T> {
     /// Set if the head keeps failing. Boxed, because a lane is created for most messages.
     blocked_by: Option<Box<BlockedMessage>>,
     /// Set from the first failure of the head.
-    failure: Option<Box<MessageFailure>>,
+    failure: Option<Box<FailingMessage>>,
 }
 
 impl<T> KeyLane<T> {
@@ -208,14 +206,14 @@ impl<T> Scheduler<T> {
         }
     }
 
-    pub(super) fn record_failure(&mut self, id: LaneId, failure: MessageFailure) {
+    pub(super) fn record_failure(&mut self, id: LaneId, failure: FailingMessage) {
         if let Some(lane) = self.lanes.get_mut(&id) {
             lane.failure = Some(Box::new(failure));
         }
     }
 
     /// In no particular order.
-    pub(super) fn failures(&self) -> impl Iterator<Item = &MessageFailure> {
+    pub(super) fn failures(&self) -> impl Iterator<Item = &FailingMessage> {
         self.lanes.values().filter_map(|lane| lane.failure.as_deref())
     }
 

@@ -209,7 +209,7 @@ impl PartitionTasks {
         if let Some(failure) = &mut backlog.failure
             && self.context.is_paused.load(Ordering::Relaxed)
         {
-            failure.error.push_str("; the ring has paused its stream");
+            failure.attempts.last_error.get_or_insert_default().push_str("; the ring has paused its stream");
         }
 
         Some(backlog)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use hyper::Method;
 use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Builder;
 use tokio::time::timeout;
@@ -53,7 +54,7 @@ impl WorkerHandler {
     }
 
     async fn exchange(&self, grant: &Grant, request: Builder, body: Bytes) -> Result<(), ServiceError> {
-        let sent = self.service.send_work(grant, request, body, self.message_timeout);
+        let sent = self.service.send_work(grant, request, body, self.message_timeout, true);
         let timed_out =
             |_| ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout));
         let response = timeout(self.message_timeout, sent).await.map_err(timed_out)??;
@@ -105,7 +106,7 @@ impl WorkerHandler {
         match self.batcher.submit(item, patience, |items| self.send_batch(grant, items)).await? {
             BatchOutcome::Finished(_) => Ok(()),
             BatchOutcome::Alone(_request) => {
-                let request = self.service.worker.post(BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
+                let request = self.service.worker.link.post(BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
                 Box::pin(self.send_alone(attempt, request, encode_batch(&[json]))).await
             }
         }
@@ -113,7 +114,7 @@ impl WorkerHandler {
 
     /// The messages have their traces in their own headers.
     async fn send_batch(&self, grant: &Grant, items: Vec<Bytes>) -> Result<Vec<Bytes>, ServiceError> {
-        let request = self.service.worker.post_untraced(BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
+        let request = self.service.worker.link.url.request(Method::POST, BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
         self.exchange(grant, request, encode_batch(&items)).await?;
 
         Ok(vec![Bytes::new(); items.len()])
@@ -132,9 +133,10 @@ impl Handler for WorkerHandler {
     async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
         let send_by = BootClock.now() + self.message_timeout;
         let work = Work::message(message, self.has_dead_letter);
-        let trial = self.service.suspects.admit(work, self.message_timeout).await?.ok_or_else(isolation_error)?;
+        let trial =
+            self.service.worker.link.suspects.admit(work, self.message_timeout).await?.ok_or_else(isolation_error)?;
 
-        let attempt = MessageAttempt { grant, instance: self.service.worker.instance(), trial };
+        let attempt = MessageAttempt { grant, instance: self.service.worker.link.instance(), trial };
         self.batcher.declare(attempt.instance.batch_size);
 
         if attempt.instance.batch_size > 0 {

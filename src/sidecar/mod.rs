@@ -1,19 +1,20 @@
 //! A service that passes its hooks, requests and stream messages to a *worker*: an HTTP server in any language.
 //!
-//! `docs/reference/worker.md` is the contract, and `contract` encodes it. `worker` sends the requests through `pool`,
-//! and notices when the worker restarts or hangs, or through `rejections` when it has lost its state. `service`
-//! implements `Service`, and `messages` the consumer's `Handler`. `caller` routes an HTTP call to its owner, with a
-//! `body_label`, and gets a `response`. `supervisor` withdraws the node while the worker is down, and restarts it
-//! through `process` and `launcher` if the sidecar started it.
+//! `docs/reference/worker.md` is the contract, and `contract` encodes it. `worker` notices when the worker restarts
+//! or hangs, or through `rejections` when it has lost its state. `service` implements `Service`, and `messages` the
+//! consumer's `Handler`. `caller` routes an HTTP call to its owner, with a `body_label`, and gets a `response`.
+//! `supervisor` withdraws the node while the worker is down, and restarts it through `process` and `launcher` if the
+//! sidecar started it.
 //!
-//! `stateful` is the alternative for a worker whose state the ring keeps. Both kinds use `suspects` to find the work
-//! that crashes a worker, and `json` to encode messages.
+//! `stateful` is the alternative for a worker whose state the ring keeps. Both kinds exchange requests through a `link`
+//! and its `pool`, use `suspects` to find the work that crashes a worker, and `json` to encode messages.
 
 mod body_label;
 mod caller;
 mod contract;
 mod json;
 mod launcher;
+mod link;
 mod messages;
 mod pool;
 mod process;

@@ -51,8 +51,10 @@ pub(super) enum ExchangeErrorKind {
     BrokenAfterReuse,
     /// The worker responded, with a body over the limit.
     TooLarge,
-    /// The request may have arrived, and the worker may merely be busy.
-    TimedOut,
+    /// The connection broke, and the worker did not pass a health check afterwards.
+    WorkerFailed,
+    /// The instance has failed, but may still be working on the request.
+    Abandoned,
 }
 
 /// Whether a request may use an idle connection.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,15 +20,15 @@ use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, instance_id, w
 use super::rejections::{REJECTION_ADVICE, Rejections};
 use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
-use super::suspects::{CrashSuspects, Evidence, Work, isolation_error};
-use super::worker::{PROBE_INTERVAL, ProbeError, ResponseLimits, Worker, not_executed, outcome_unknown};
-use crate::node::{Phase, Ring, WeakRing};
+use super::suspects::{Evidence, Work, isolation_error};
+use super::worker::{ExchangeRules, PROBE_INTERVAL, ProbeError, Worker, not_executed, outcome_unknown};
+use crate::node::{Phase, Ring};
 use crate::rpc::Headers;
 use crate::service::{
     BoxError, BuiltinHooks, CallerHeaders, Chunks, Form, Grant, MembershipHooks, PlainHeaders, Release, Request,
     Service, ServiceError,
 };
-use crate::types::{BootClock, Clock, ErrorCode, PartitionId, lazy_timeout};
+use crate::types::{BootClock, Clock, ErrorCode, PartitionId};
 
 /// Announced by a sidecar that reads a `BodyLabel` and responds with a `CallResponse`.
 pub(super) const LABELLED_BODIES: &str = "labelled-bodies";
@@ -69,18 +69,15 @@ fn may_have_run(result: &Result<(), ServiceError>) -> bool {
 }
 
 pub(crate) struct WorkerService {
-    pub(super) worker: Worker,
+    pub(crate) worker: Worker,
     hook_timeout: Duration,
     pub(crate) limits: CallLimits,
     pub(crate) passthrough: Passthrough,
-    pub(super) suspects: Arc<CrashSuspects>,
     response_max_bytes: usize,
-    request_permits: Semaphore,
     discard_permits: Semaphore,
     /// Hooks share this lock, and the check for lost state excludes them.
     hook_lock: RwLock<()>,
     partitions: Mutex<WorkerPartitions>,
-    ring: OnceLock<WeakRing>,
     /// Why the worker failed, if the node was still handing off its partitions.
     pub(super) drain_failure: OnceLock<String>,
 }
@@ -98,30 +95,17 @@ impl WorkerService {
             hook_timeout,
             limits,
             passthrough,
-            suspects: Arc::default(),
             response_max_bytes,
-            request_permits: Semaphore::new(limits.max_calls),
             discard_permits: Semaphore::new(CONCURRENT_DISCARDS),
             hook_lock: RwLock::default(),
             partitions: Mutex::default(),
-            ring: OnceLock::new(),
             drain_failure: OnceLock::new(),
         }
     }
 
-    /// Lets the service see what the other members announce, and exchange crash counts with them.
-    pub(crate) fn set_ring(&self, ring: &Ring) {
-        self.ring.get_or_init(|| ring.downgrade());
-        Arc::clone(&self.suspects).share_with(ring);
-    }
-
-    fn ring(&self) -> Option<Ring> {
-        self.ring.get()?.upgrade()
-    }
-
     /// Call this before the ring learns of the worker's failure, because it then gives up its partitions.
     pub(super) fn record_drain_failure(&self, reason: &str) {
-        let Some(status) = self.ring().map(|ring| ring.status()) else { return };
+        let Some(status) = self.worker.link.ring().map(|ring| ring.status()) else { return };
 
         if status.phase == Phase::Draining && status.owned() > 0 {
             self.drain_failure.get_or_init(|| reason.to_owned());
@@ -135,11 +119,11 @@ impl WorkerService {
     /// Whether the worker may act for the partition with this fencing token.
     pub(crate) fn is_current(&self, partition: PartitionId, token: &str) -> bool {
         let matches = |grant: &Grant| grant.is_current() && grant.token.to_string() == token;
-        self.worker.instance().check().is_ok() && self.partitions().held.get(&partition).is_some_and(matches)
+        self.worker.link.instance().check().is_ok() && self.partitions().held.get(&partition).is_some_and(matches)
     }
 
     fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
-        let offered = &self.worker.instance().operations;
+        let offered = &self.worker.link.instance().operations;
         if offered.contains(&operation) {
             return Ok(());
         }
@@ -161,7 +145,7 @@ impl WorkerService {
             }
 
             join_all(held.iter().map(|grant| self.discard(grant.partition))).await;
-            self.worker.instance().check().map_err(|error| ProbeError::Down(error.message))?;
+            self.worker.link.instance().check().map_err(|error| ProbeError::Down(error.message))?;
         }
 
         *self.partitions() = WorkerPartitions::default();
@@ -170,7 +154,7 @@ impl WorkerService {
 
     /// Why the node cannot serve although its worker is healthy, if that is so.
     pub(crate) fn not_ready_reason(&self) -> Option<String> {
-        let instance = self.worker.instance();
+        let instance = self.worker.link.instance();
         let is_rejecting = instance.rejections().as_ref()?.are_persistent(BootClock.now());
 
         (is_rejecting && instance.hooks.contains(&WorkerHook::Own)).then(|| {
@@ -182,7 +166,7 @@ impl WorkerService {
 
     /// Waits until the worker has evidently lost its state without a new instance ID, and returns the reason.
     pub(super) async fn wait_for_lost_state(&self) -> String {
-        let instance = self.worker.instance();
+        let instance = self.worker.link.instance();
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let due = instance.rejections().as_mut().and_then(|rejections| rejections.take_due_check(BootClock.now()));
@@ -223,7 +207,7 @@ impl WorkerService {
 
         let response = self.send_hook(hook, request, body).await;
 
-        if let Some(reason) = self.worker.instance().failure() {
+        if let Some(reason) = self.worker.link.instance().failure() {
             self.record_drain_failure(reason);
         }
 
@@ -244,20 +228,20 @@ impl WorkerService {
         request: Builder,
         body: Bytes,
     ) -> Result<Response<Bytes>, ServiceError> {
-        let instance = self.worker.instance();
+        let instance = self.worker.link.instance();
         instance.check()?;
 
         if !instance.hooks.contains(&hook) {
             return Ok(Response::default());
         }
 
-        let limits = ResponseLimits { max_bytes: SNAPSHOT_MAX_BYTES, time: self.hook_timeout };
-        let mut sent = pin!(self.worker.send(request, body, limits));
+        let rules = ExchangeRules { max_bytes: SNAPSHOT_MAX_BYTES, time: self.hook_timeout, is_repeatable: false };
+        let mut sent = pin!(self.worker.send(request, body, rules));
 
         for _ in 0..BUSY_HOOK_TIMEOUTS {
             match tokio::time::timeout(self.hook_timeout, &mut sent).await {
                 Ok(result) => return result,
-                Err(_) if instance.is_busy() => {}
+                Err(_) if self.worker.link.is_busy() => {}
                 Err(_) => break,
             }
         }
@@ -273,7 +257,7 @@ impl WorkerService {
     }
 
     async fn notify(&self, hook: WorkerHook, body: Value) -> Result<(), ServiceError> {
-        let request = self.worker.post(hook.path()).header(CONTENT_TYPE, "application/json");
+        let request = self.worker.link.post(hook.path()).header(CONTENT_TYPE, "application/json");
         self.call_hook(hook, request, body.to_string().into()).await.map(drop)
     }
 
@@ -291,7 +275,7 @@ impl WorkerService {
 
     /// Begins a request for one partition, with the label of its body.
     pub(super) fn post_for(&self, grant: &Grant, path: &str, label: BodyLabel, body: &[u8]) -> Builder {
-        self.passthrough.request_label(label).apply(with_grant(self.worker.post(path), grant), body)
+        self.passthrough.request_label(label).apply(with_grant(self.worker.link.post(path), grant), body)
     }
 
     fn snapshot_request(&self, grant: &Grant) -> Builder {
@@ -305,12 +289,13 @@ impl WorkerService {
         request: Builder,
         body: Bytes,
         time: Duration,
+        is_repeatable: bool,
     ) -> Result<Response<Bytes>, ServiceError> {
-        self.worker.check_backlog()?;
+        self.worker.link.check_backlog()?;
 
-        let instance = self.worker.instance();
-        let limits = ResponseLimits { max_bytes: self.response_max_bytes, time };
-        let response = self.worker.send(request, body, limits).await?;
+        let instance = self.worker.link.instance();
+        let rules = ExchangeRules { max_bytes: self.response_max_bytes, time, is_repeatable };
+        let response = self.worker.send(request, body, rules).await?;
 
         if response.status().is_success() {
             *instance.rejections() = None;
@@ -359,7 +344,7 @@ impl Service for WorkerService {
 
     async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
         // `adopt` makes the call if the worker recovers.
-        if self.worker.instance().check().is_err() {
+        if self.worker.link.instance().check().is_err() {
             return Ok(());
         }
 
@@ -373,7 +358,7 @@ impl Service for WorkerService {
         let mut state = response.into_body();
 
         // A sidecar of release 0.3 would take the label for a part of the state.
-        let can_label = self.ring().is_some_and(|ring| !ring.any_member_lacks(LABELLED_BODIES));
+        let can_label = self.worker.link.ring().is_some_and(|ring| !ring.any_member_lacks(LABELLED_BODIES));
         let label_chunk = (can_label && !state.is_empty() && !label.is_implied_by(&state)).then(|| label.to_chunk());
         let chunks =
             std::iter::from_fn(move || (!state.is_empty()).then(|| state.split_to(max_bytes.min(state.len()))));
@@ -383,7 +368,7 @@ impl Service for WorkerService {
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, _: Duration) -> Result<(), BoxError> {
         let hook = WorkerHook::Restore;
-        if !self.worker.instance().hooks.contains(&hook) {
+        if !self.worker.link.instance().hooks.contains(&hook) {
             return Err(r#"the partition has state, but this worker does not list "restore" in its hooks"#.into());
         }
 
@@ -399,7 +384,7 @@ impl Service for WorkerService {
     }
 
     fn waits_for_successor(&self) -> bool {
-        self.worker.instance().hooks.contains(&WorkerHook::Snapshot)
+        self.worker.link.instance().hooks.contains(&WorkerHook::Snapshot)
     }
 
     fn follow(&self, partition: PartitionId) {
@@ -410,7 +395,7 @@ impl Service for WorkerService {
         let _permit = self.discard_permits.acquire().await;
         self.partitions().with_state.remove(&partition);
 
-        if self.worker.instance().check().is_err() || !self.partitions().held.contains_key(&partition) {
+        if self.worker.link.instance().check().is_err() || !self.partitions().held.contains_key(&partition) {
             return;
         }
 
@@ -425,7 +410,7 @@ impl Service for WorkerService {
     }
 
     fn operations(&self) -> Vec<&'static str> {
-        self.worker.instance().operations.clone()
+        self.worker.link.instance().operations.clone()
     }
 
     fn calls_per_key(&self) -> Option<NonZeroUsize> {
@@ -441,14 +426,11 @@ impl Service for WorkerService {
         }
 
         let work = Work::call(&request.key, operation, &request.payload);
-        let mut trial = self.suspects.admit(work, request.remaining / 4).await?.ok_or_else(isolation_error)?;
+        let mut trial =
+            self.worker.link.suspects.admit(work, request.remaining / 4).await?.ok_or_else(isolation_error)?;
 
         // Half of the caller's time is left for the worker.
-        let _permit =
-            lazy_timeout(request.remaining / 2, pin!(self.request_permits.acquire())).await.ok_or_else(|| {
-                let message = format!("the worker is busy with {} requests; retry later", self.limits.max_calls);
-                ServiceError::not_executed(ErrorCode::Overloaded, message)
-            })?;
+        let _permit = self.worker.link.acquire_permit(request.remaining / 2).await?;
 
         if !grant.is_current() {
             return Err(not_executed("this node no longer owns the partition"));
@@ -462,8 +444,8 @@ impl Service for WorkerService {
         let headers = attached_headers(&request.operation)?.only(&self.passthrough.caller_headers);
         let call = headers.0.into_iter().fold(call, |call, (name, value)| call.header(name, value));
 
-        trial.send_to(self.worker.instance());
-        let response = self.send_work(grant, call, request.payload, self.limits.timeout).await;
+        trial.send_to(self.worker.link.instance());
+        let response = self.send_work(grant, call, request.payload, self.limits.timeout, false).await;
         trial.end(Evidence::of(response.as_ref().err()));
 
         let response = response?;
@@ -493,7 +475,7 @@ impl PlainHeaders for WorkerService {
             return None;
         }
 
-        let is_understood = self.ring().is_none_or(|ring| may_label(&ring, &request.key));
+        let is_understood = self.worker.link.ring().is_none_or(|ring| may_label(&ring, &request.key));
 
         is_understood.then(|| label.attach_to(&request.operation, &headers))
     }

@@ -11,6 +11,8 @@ use super::worker::{PROBE_INTERVAL, ProbeError};
 use crate::node::Ring;
 use crate::types::{Backoff, BootClock, Clock};
 
+/// Short, because calls are waiting for a worker that starts.
+pub(super) const STARTUP_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before a restart doubles up to this. A worker that has run for this long resets it.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
 
@@ -25,24 +27,7 @@ pub(crate) struct WorkerSupervisor {
 impl WorkerSupervisor {
     /// Starts the worker, if that is this sidecar's job, and adopts it.
     pub(crate) async fn start(&mut self) -> Result<(), ProbeError> {
-        if let Some(process) = &mut self.process {
-            process.start().await.map_err(ProbeError::Misconfigured)?;
-        }
-
-        let deadline = BootClock.now() + self.start_timeout;
-        let adopt = async {
-            loop {
-                match self.service.adopt().await {
-                    Err(ProbeError::Down(_)) if BootClock.now() < deadline => sleep(PROBE_INTERVAL).await,
-                    result => return result,
-                }
-            }
-        };
-
-        tokio::select! {
-            result = adopt => result,
-            reason = exited(&mut self.process) => Err(ProbeError::Down(reason)),
-        }
+        start_worker(&mut self.process, self.start_timeout, || self.service.adopt()).await
     }
 
     /// Never returns.
@@ -64,8 +49,8 @@ impl WorkerSupervisor {
 
             loop {
                 tracing::warn!(reason, "worker failed; this node is out of the ring until it is healthy");
-                self.service.worker.instance().fail(&reason);
-                self.service.suspects.blame_unanswered();
+                self.service.worker.link.instance().fail(&reason);
+                self.service.worker.link.suspects.blame_unanswered();
 
                 if let Some(process) = &mut self.process {
                     process.kill().await;
@@ -90,6 +75,30 @@ impl WorkerSupervisor {
         }
 
         self.service.drain_failure.get().cloned().map_or(Ok(()), Err)
+    }
+}
+
+/// Starts the process, if there is one, and repeats `check` for up to `limit`, until the worker passes it.
+pub(super) async fn start_worker<F: Future<Output = Result<(), ProbeError>>>(
+    process: &mut Option<WorkerProcess>,
+    limit: Duration,
+    check: impl Fn() -> F,
+) -> Result<(), ProbeError> {
+    if let Some(process) = process {
+        process.start().await.map_err(ProbeError::Misconfigured)?;
+    }
+
+    let deadline = BootClock.now() + limit;
+    loop {
+        let result = tokio::select! {
+            result = check() => result,
+            reason = exited(process) => return Err(ProbeError::Down(reason)),
+        };
+
+        match result {
+            Err(ProbeError::Down(_)) if BootClock.now() < deadline => sleep(STARTUP_PROBE_INTERVAL).await,
+            result => return result,
+        }
     }
 }
 

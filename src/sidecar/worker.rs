@@ -1,33 +1,31 @@
-//! Sends requests to the worker, and decides when it has failed.
+//! Sends requests to a worker that keeps its own state, and decides when it has failed.
 //!
 //! An *instance* is one run of the worker, and names itself in every response. The node's partitions belong to the
 //! instance that the sidecar has *adopted*. Once that has failed, nothing more is sent until the next is adopted.
 //!
-//! A worker whose health check is late may be *busy*: its check waits in a queue, or a request blocks its only thread.
-//! It has failed only if it also responds to nothing else, for longer than its pending requests may take.
+//! A busy worker has failed only if it is silent for longer than its pending requests may take.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::Response;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Builder;
-use hyper::{Method, Request, Response, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited, response_error};
 use super::json::declared_batch_size;
-use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
+use super::link::{Survival, WorkerLink};
+use super::pool::{ExchangeError, ExchangeErrorKind, Reuse};
 use super::rejections::Rejections;
-use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::types::{BootClock, Clock};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-pub(super) const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
 const NO_INSTANCE_HEADER: &str = "the response has no Ring-Instance header";
 const RESTARTED: &str = "the worker restarted: its Ring-Instance changed";
 
@@ -43,16 +41,13 @@ pub(crate) enum ProbeError {
 
 #[derive(Default)]
 pub(super) struct WorkerInstance {
-    id: Vec<u8>,
+    /// Empty for a stateful worker.
+    pub(super) id: Vec<u8>,
     pub(super) operations: Vec<&'static str>,
     pub(super) hooks: Vec<WorkerHook>,
     /// 0 if it takes no batches.
     pub(super) batch_size: usize,
-    /// Whether a request has had a response since the last health check.
-    has_responded: AtomicBool,
-    /// Whether the last health check found it busy.
-    is_busy: AtomicBool,
-    /// Whether it also responded to nothing else during that check.
+    /// According to the last health check.
     is_silent: AtomicBool,
     /// The number of pending requests with each time limit.
     pending: Mutex<BTreeMap<Duration, usize>>,
@@ -78,13 +73,9 @@ impl WorkerInstance {
         self.failure().map_or(Ok(()), |reason| Err(not_executed(reason)))
     }
 
-    async fn wait_for_failure(&self) -> &str {
+    pub(super) async fn wait_for_failure(&self) -> &str {
         self.failed.cancelled().await;
         self.failure().unwrap_or_default()
-    }
-
-    pub(super) fn is_busy(&self) -> bool {
-        self.is_busy.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -128,16 +119,12 @@ impl Drop for RequestInFlight<'_> {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ResponseLimits {
+pub(super) struct ExchangeRules {
     pub(super) max_bytes: usize,
     /// How long the caller will wait. The worker may be silent for that long.
     pub(super) time: Duration,
-}
-
-/// A health check that did not succeed.
-struct FailedProbe {
-    reason: String,
-    is_busy: bool,
+    /// Whether the request may reach the worker twice, as a message may.
+    pub(super) is_repeatable: bool,
 }
 
 /// The time since the last successful health check.
@@ -171,28 +158,23 @@ pub(super) fn intern(name: String) -> &'static str {
 }
 
 pub(crate) struct Worker {
-    url: WorkerUrl,
-    pool: ConnectionPool,
+    pub(crate) link: WorkerLink,
     /// How long the worker may fail its health checks.
     timeout: Duration,
     consumes: bool,
-    adopted: RwLock<Arc<WorkerInstance>>,
 }
 
 impl Worker {
-    pub(crate) fn new(url: WorkerUrl, timeout: Duration, consumes: bool) -> Self {
-        Self { pool: ConnectionPool::new(url.parsed.clone()), url, timeout, consumes, adopted: RwLock::default() }
-    }
-
-    pub(super) fn instance(&self) -> Arc<WorkerInstance> {
-        Arc::clone(&self.adopted.read().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn new(url: WorkerUrl, max_calls: usize, timeout: Duration, consumes: bool) -> Self {
+        Self { link: WorkerLink::new(url, max_calls), timeout, consumes }
     }
 
     /// Adopts the running instance, if it is healthy. Returns whether it is the one that was adopted before.
     pub(super) async fn adopt(&self) -> Result<bool, ProbeError> {
-        let describe = |reason: &str| format!("GET {}/health: {reason}", self.url);
-        let response = self.probe().await.map_err(|error| ProbeError::Down(describe(&error.reason)))?;
-        let misconfigured = |reason: &str| ProbeError::Misconfigured(describe(reason));
+        let (response, _) = self.link.check_health(self.timeout / 2).await;
+        let response = response.map_err(|failed| ProbeError::Down(self.link.describe_check(&failed.reason)))?;
+
+        let misconfigured = |reason: &str| ProbeError::Misconfigured(self.link.describe_check(reason));
         let anonymous =
             || misconfigured(&format!("{NO_INSTANCE_HEADER}; add it, or use --state for a stateful worker"));
         let id = instance_id(response.headers()).ok_or_else(anonymous)?.to_vec();
@@ -201,18 +183,17 @@ impl Worker {
         let batch_size = if self.consumes { declared_batch_size(&batch) } else { Ok(0) };
         let batch_size = batch_size.map_err(|reason| misconfigured(&reason))?;
 
-        let is_same = id == self.instance().id;
+        let is_same = id == self.link.instance().id;
         let operations = operations.into_iter().map(intern).collect();
         let instance = WorkerInstance { id, operations, hooks, batch_size, ..WorkerInstance::default() };
+        self.link.replace_instance(instance);
 
-        self.pool.close_abandoned();
-        *self.adopted.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(instance);
         Ok(is_same)
     }
 
     /// Checks the adopted instance until it fails, and returns the reason.
     pub(super) async fn watch(&self) -> String {
-        let instance = self.instance();
+        let instance = self.link.instance();
         tokio::select! {
             reason = instance.wait_for_failure() => reason.to_owned(),
             reason = self.probe_until_failed(&instance) => reason,
@@ -224,18 +205,13 @@ impl Worker {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let started = BootClock.now();
-            let result = self.probe().await;
-            let has_responded = instance.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
-
-            instance.is_busy.store(result.as_ref().is_err_and(|failed| failed.is_busy), Ordering::Relaxed);
-            instance.set_silent(instance.is_busy() && !has_responded);
+            let (result, has_responded) = self.link.check_health(self.timeout / 2).await;
 
             let failed = match result.as_ref().map(|response| instance_id(response.headers())) {
                 Ok(None) => return format!("GET /health: {NO_INSTANCE_HEADER}"),
                 Ok(Some(id)) if id != instance.id => return RESTARTED.to_owned(),
                 Ok(Some(_)) => {
                     outage = Outage::default();
-                    self.pool.close_abandoned();
                     continue;
                 }
                 Err(failed) => failed,
@@ -263,72 +239,30 @@ impl Worker {
         }
     }
 
-    /// Fails with `overloaded` while the worker is still behind with requests that have timed out.
-    pub(super) fn check_backlog(&self) -> Result<(), ServiceError> {
-        if self.instance().is_busy() { self.pool.check_backlog() } else { Ok(()) }
-    }
-
-    async fn get_health(&self) -> Result<Response<Bytes>, ExchangeError> {
-        let request = with_body(self.url.request(Method::GET, "/health"), Bytes::new())?;
-        let exchange = self.pool.exchange(request, PROBE_RESPONSE_MAX_BYTES);
-        let timed_out = |_| ExchangeError { reason: "no response".to_owned(), kind: ExchangeErrorKind::TimedOut };
-        tokio::time::timeout(self.timeout / 2, exchange).await.map_err(timed_out)?
-    }
-
-    /// Like `get_health`, but fails unless the status is 2xx.
-    async fn probe(&self) -> Result<Response<Bytes>, FailedProbe> {
-        let response = self.get_health().await.map_err(|error| FailedProbe {
-            reason: error.reason,
-            is_busy: error.kind == ExchangeErrorKind::TimedOut,
-        })?;
-
-        if response.status().is_success() {
-            return Ok(response);
-        }
-
-        let reason = response_error(response.status(), response.body()).message;
-        Err(FailedProbe { reason, is_busy: is_server_at_its_limit(&response) })
-    }
-
-    /// Begins a request within the current trace.
-    pub(super) fn post(&self, path: &str) -> Builder {
-        let request = self.post_untraced(path);
-        current_trace().into_iter().fold(request, |request, trace| request.header(TRACE_HEADER, trace))
-    }
-
-    pub(super) fn post_untraced(&self, path: &str) -> Builder {
-        self.url.request(Method::POST, path)
-    }
-
     /// Sends a request to the adopted instance, and returns its response of any status. The caller limits the wait.
     pub(super) async fn send(
         &self,
         request: Builder,
         body: Bytes,
-        limits: ResponseLimits,
+        rules: ExchangeRules,
     ) -> Result<Response<Bytes>, ServiceError> {
-        let instance = self.instance();
+        let instance = self.link.instance();
         instance.check()?;
 
         // Without this header, some servers cannot tell that a body is empty.
         let request = request.header(CONTENT_LENGTH, body.len());
-        let request = with_body(request, body).map_err(|error| not_executed(&error.reason))?;
-        let _pending = RequestInFlight::new(&instance, limits.time);
-        let response = tokio::select! {
-            biased;
-            response = self.pool.exchange_work(request, limits.max_bytes, Reuse::Allowed) => response,
-            reason = instance.wait_for_failure() => return Err(outcome_unknown(reason)),
+        let request = request.body(Full::new(body)).map_err(|error| not_executed(&error.to_string()))?;
+
+        let _pending = RequestInFlight::new(&instance, rules.time);
+        let response = match rules.is_repeatable {
+            true => Box::pin(self.link.exchange_repeatable(&instance, request, rules.max_bytes, None)).await,
+            false => self.link.exchange(&instance, request, rules.max_bytes, Reuse::Allowed).await,
         };
 
         let response = response.map_err(|ExchangeError { reason, kind }| match kind {
             ExchangeErrorKind::NotSent => not_executed(&reason),
             _ => outcome_unknown(&reason),
         })?;
-
-        // A proxy sends 5xx for a worker that is down.
-        if instance_id(response.headers()).is_some() || !response.status().is_server_error() {
-            instance.has_responded.store(true, Ordering::Relaxed);
-        }
 
         match instance_id(response.headers()) {
             Some(id) if id != instance.id => Err(outcome_unknown(instance.fail(RESTARTED))),
@@ -348,34 +282,13 @@ impl Worker {
 
     /// Whether the instance responds to a health check now.
     pub(super) async fn is_alive(&self, instance: &WorkerInstance) -> bool {
-        instance.check().is_ok()
-            && self.probe().await.is_ok_and(|response| instance_id(response.headers()) == Some(&instance.id))
+        instance.check().is_ok() && self.link.check_survival(instance, self.timeout / 2).await == Survival::Healthy
     }
 
     /// Unlike `is_alive`, accepts a worker that is unhealthy, or too busy to respond.
     async fn has_died(&self, instance: &WorkerInstance) -> bool {
-        match self.get_health().await {
-            Ok(response) => match instance_id(response.headers()) {
-                Some(id) => id != instance.id,
-                None => !is_server_at_its_limit(&response),
-            },
-            Err(error) => error.kind != ExchangeErrorKind::TimedOut,
-        }
+        self.link.check_survival(instance, self.timeout / 2).await == Survival::Gone
     }
-}
-
-/// Whether the response sheds load, as `uvicorn --limit-concurrency` does before the request reaches the application.
-pub(super) fn is_server_at_its_limit(response: &Response<Bytes>) -> bool {
-    let is_from_server = instance_id(response.headers()).is_none();
-
-    response.status() == StatusCode::TOO_MANY_REQUESTS
-        || (response.status() == StatusCode::SERVICE_UNAVAILABLE && is_from_server)
-}
-
-fn with_body(request: Builder, body: Bytes) -> Result<Request<Full<Bytes>>, ExchangeError> {
-    let request = request.body(Full::new(body));
-
-    request.map_err(|error| ExchangeError { reason: error.to_string(), kind: ExchangeErrorKind::NotSent })
 }
 
 #[cfg(test)]
@@ -400,11 +313,11 @@ mod tests {
             }
         });
 
-        let worker = Worker::new(url, Duration::from_secs(60), false);
+        let worker = Worker::new(url, 1, Duration::from_secs(60), false);
         worker.adopt().await.unwrap();
 
-        let limits = ResponseLimits { max_bytes: 100, time: Duration::from_secs(60) };
-        let snapshot = || worker.send(worker.post("/snapshot"), Bytes::new(), limits);
+        let rules = ExchangeRules { max_bytes: 100, time: Duration::from_secs(60), is_repeatable: false };
+        let snapshot = || worker.send(worker.link.post("/snapshot"), Bytes::new(), rules);
         assert_eq!(snapshot().await.unwrap().body(), "1234");
         assert_eq!(snapshot().await.unwrap_err().code, "unknown");
     }

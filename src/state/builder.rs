@@ -303,10 +303,9 @@ impl StateSettings {
         let AssembledNode { mut node, service, publisher } = self.assemble(handler, node).await?;
 
         let access = NodeAccess::connect(&mut node).await?;
-        let (stream, consumer) = open_stream(&service, options, node.execution_timeout(), access).await?;
+        let stream = open_stream(&service, options, node.execution_timeout(), access).await?;
 
         let ring = stream.start(node.start(service.clone())).await?;
-        let _ = consumer.ring.set(ring.downgrade());
         self.spawn_tasks(&ring, &service, publisher);
 
         Ok((ring, service))
@@ -355,7 +354,7 @@ impl StateSettings {
             dedup_window: self.dedup_window,
             rng: node.rng,
             counters: Counters::default(),
-            ring: OnceLock::new(),
+            ring: Arc::default(),
         };
 
         Ok(Arc::new(StateService {

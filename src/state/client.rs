@@ -8,10 +8,8 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 
-use super::inspection::{
-    self, DELETE_OPERATION, DISCARD_OPERATION, FAILING_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION,
-    ListRequest, SET_OPERATION, SKIP_OPERATION,
-};
+use super::inspection::{self, KeyPage, KeyState, ListRequest};
+use super::operation::InternalOperation;
 use super::report::KeyReport;
 use super::watch::hub::{ReplyHub, ReplyStream};
 use crate::rpc::{CallError, CallOptions, Caller, Resend, WRITE_TIMEOUT};
@@ -74,7 +72,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] if the key's owner cannot be reached.
     pub async fn get(&self, key: &str) -> Result<Option<KeyState>, CallError> {
-        self.call(key, GET_OPERATION, Bytes::new(), Resend::Read).await
+        self.call(key, InternalOperation::Get, Bytes::new(), Resend::Read).await
     }
 
     /// Like [`StateClient::get`], with the work that waits for the key, and its last turns. An owner of release 0.5 or
@@ -95,7 +93,7 @@ impl StateClient {
     /// # Ok(()) }
     /// ```
     pub async fn inspect(&self, key: &str) -> Result<KeyReport, CallError> {
-        let response = self.request(key, GET_OPERATION, Bytes::new(), Resend::Read).await?;
+        let response = self.request(key, InternalOperation::Get, Bytes::new(), Resend::Read).await?;
         let (held, report) = inspection::decode_extended::<_, String>(&response)?;
         let report = report.as_deref().map(serde_json::from_str).transpose().map_err(ServiceError::internal)?;
 
@@ -144,7 +142,8 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call, or if `json` is invalid, null or too large.
     pub async fn set(&self, key: &str, json: &str) -> Result<(), CallError> {
-        self.call(key, SET_OPERATION, Bytes::copy_from_slice(json.as_bytes()), Resend::Once(self.request_id)).await
+        self.call(key, InternalOperation::Set, Bytes::copy_from_slice(json.as_bytes()), Resend::Once(self.request_id))
+            .await
     }
 
     /// Deletes the key's state and timers, and returns whether it had any. Its committed messages are still published,
@@ -153,7 +152,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn delete(&self, key: &str) -> Result<bool, CallError> {
-        self.call(key, DELETE_OPERATION, inspection::encode(&false)?, Resend::Once(self.request_id)).await
+        self.call(key, InternalOperation::Delete, inspection::encode(&false)?, Resend::Once(self.request_id)).await
     }
 
     /// Like [`StateClient::delete`], and also discards the key's unpublished messages.
@@ -161,7 +160,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn purge(&self, key: &str) -> Result<bool, CallError> {
-        self.call(key, DELETE_OPERATION, inspection::encode(&true)?, Resend::Once(self.request_id)).await
+        self.call(key, InternalOperation::Delete, inspection::encode(&true)?, Resend::Once(self.request_id)).await
     }
 
     /// Discards the key's oldest unpublished message if the owner has failed to publish it, and returns whether it did.
@@ -178,7 +177,7 @@ impl StateClient {
 
     /// Like `skip_message`, with the description of a skipped send.
     pub(crate) async fn skip(&self, key: &str) -> Result<(bool, Option<String>), CallError> {
-        let response = self.request(key, SKIP_OPERATION, Bytes::new(), Resend::Once(self.request_id)).await?;
+        let response = self.request(key, InternalOperation::Skip, Bytes::new(), Resend::Once(self.request_id)).await?;
 
         Ok(inspection::decode_extended(&response)?)
     }
@@ -189,7 +188,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn discard_sends(&self, key: &str) -> Result<u64, CallError> {
-        self.call(key, DISCARD_OPERATION, Bytes::new(), Resend::Once(self.request_id)).await
+        self.call(key, InternalOperation::Discard, Bytes::new(), Resend::Once(self.request_id)).await
     }
 
     /// Lists up to `limit` keys that start with `prefix` and have a state or a timer, in ascending order. To continue,
@@ -198,7 +197,7 @@ impl StateClient {
     /// # Errors
     /// [`CallError`] if `limit` is not 1 to 1,000, or the owner of any partition cannot be reached.
     pub async fn list(&self, prefix: &str, after: Option<&str>, limit: usize) -> Result<KeyPage, CallError> {
-        self.list_by(LIST_OPERATION, prefix, after, limit).await
+        self.list_by(InternalOperation::List, prefix, after, limit).await
     }
 
     /// Like [`StateClient::list`], for the keys whose next timer, send, consumed or published message has failed
@@ -207,12 +206,12 @@ impl StateClient {
     /// # Errors
     /// As [`StateClient::list`].
     pub async fn list_failing(&self, prefix: &str, after: Option<&str>, limit: usize) -> Result<KeyPage, CallError> {
-        self.list_by(FAILING_OPERATION, prefix, after, limit).await
+        self.list_by(InternalOperation::Failing, prefix, after, limit).await
     }
 
     async fn list_by(
         &self,
-        operation: &str,
+        operation: InternalOperation,
         prefix: &str,
         after: Option<&str>,
         limit: usize,
@@ -259,7 +258,7 @@ impl StateClient {
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         key: &str,
-        operation: &str,
+        operation: InternalOperation,
         payload: Bytes,
         resend: Resend,
     ) -> Result<T, CallError> {
@@ -269,13 +268,14 @@ impl StateClient {
     pub(super) async fn request(
         &self,
         key: &str,
-        operation: &str,
+        operation: InternalOperation,
         payload: Bytes,
         resend: Resend,
     ) -> Result<Bytes, CallError> {
         let options = CallOptions { timeout: self.timeout, resend };
 
-        let reply = self.caller.call_with(Bytes::copy_from_slice(key.as_bytes()), operation, payload, options).await;
+        let key = Bytes::copy_from_slice(key.as_bytes());
+        let reply = self.caller.call_with(key, operation.name(), payload, options).await;
 
         Ok(reply.map_err(inspection::explain_unknown_command)?.payload)
     }

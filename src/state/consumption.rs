@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::background_turns::MESSAGE_OPERATION;
 use super::data::rows::{MarkRow, Row};
 use super::durability::{CommitRule, check_replicas, commit_wait};
 use super::held::MessageTicket;
+use super::operation::InternalOperation;
 use super::service::StateService;
 use super::store::StateStore;
 use crate::consumer::{
@@ -19,11 +19,11 @@ use crate::node::WeakRing;
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::ErrorCode;
 
-pub(super) struct StateConsumer {
-    pub(super) store: Arc<StateStore>,
-    pub(super) ring: OnceLock<WeakRing>,
+struct StateConsumer {
+    store: Arc<StateStore>,
+    ring: Arc<OnceLock<WeakRing>>,
     /// Covers the wait for the key, and the turn.
-    pub(super) timeout: Duration,
+    timeout: Duration,
 }
 
 /// Gives the service a stream whose messages become turns of up to `turn_timeout`.
@@ -32,18 +32,18 @@ pub(super) async fn open_stream(
     mut options: StreamOptions,
     turn_timeout: Duration,
     access: NodeAccess,
-) -> Result<(OpenedStream, Arc<StateConsumer>), ConsumerError> {
+) -> Result<OpenedStream, ConsumerError> {
     // The call enforces the limit itself, so that the consumer knows whether the turn was applied.
     let timeout = turn_timeout.saturating_mul(2);
     options.message_timeout = turn_timeout.min(MESSAGE_TIMEOUT_MAX);
     options.timeout_margin = timeout;
 
     let store = Arc::clone(&service.executor.store);
-    let consumer = Arc::new(StateConsumer { store, ring: OnceLock::new(), timeout });
-    let stream = OpenedStream::open(options, Box::new(Arc::clone(&consumer)), Some(consumer.clone()), access).await?;
+    let consumer = Arc::new(StateConsumer { store, ring: Arc::clone(&service.executor.ring), timeout });
+    let stream = OpenedStream::open(options, Box::new(Arc::clone(&consumer)), Some(consumer), access).await?;
     let _ = service.consumer.set(Arc::clone(&stream.tasks));
 
-    Ok((stream, consumer))
+    Ok(stream)
 }
 
 /// Withdraws a message when its attempt ends, so that a late turn cannot apply one that is being dead-lettered.
@@ -74,9 +74,8 @@ impl Handler for StateConsumer {
         self.store.owned(grant)?.offered.insert(ticket, Arc::new(message.clone()));
         let _offered = OfferedMessage { store: &self.store, grant, ticket };
 
-        let result =
-            ring.call(&message.key, MESSAGE_OPERATION, postcard::to_stdvec(&ticket)?).timeout(self.timeout).await;
-        let Err(error) = result else { return Ok(()) };
+        let call = ring.call(&message.key, InternalOperation::Message.name(), postcard::to_stdvec(&ticket)?);
+        let Err(error) = call.timeout(self.timeout).await else { return Ok(()) };
 
         // A call can fail after its turn was applied.
         let mut held = self.store.owned(grant)?;

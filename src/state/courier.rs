@@ -1,8 +1,7 @@
 //! Delivers the committed sends of the partitions that this node owns, and deletes them once their targets have them.
 //!
-//! Each pair of partitions has at most one `delivery` in flight. Retries have a budget of their own, so a target that
-//! is down or full delays healthy ones only until its first attempts have failed. The next owner repeats whatever was
-//! not deleted. Start at `Courier::run_grant`.
+//! Each pair of partitions has at most one `delivery` in flight. The next owner repeats whatever was not deleted.
+//! Start at `Courier::run_grant`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,27 +10,27 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
+use super::budget::InFlightBudget;
+use super::data::due::AttemptQueue;
 use super::data::rows::{MessageId, Row};
 use super::data::send_limits::delivery_max_bytes;
 use super::data::sends::SendRow;
-use super::delivery::{DELIVER_OPERATION, DeliveryOutcome, SendBatch};
+use super::delivery::{DeliveryOutcome, SendBatch};
 use super::durability::wait_until_durable;
 use super::executor::TurnExecutor;
-use super::held::{DeliveryFailure, HeldPartition};
+use super::held::HeldPartition;
 use super::inspection::{decode, encode};
+use super::operation::InternalOperation;
 use super::store::StateSlot;
 use crate::rpc::{CallError, Rejection};
 use crate::service::{Grant, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{Backoff, PartitionId, Version};
+use crate::types::{AttemptRecord, Backoff, PartitionId, Version};
 
-/// Limits the unacknowledged bytes of a node's first attempts, and of its retries.
-const IN_FLIGHT_MAX_BYTES: u64 = 2 * 1024 * 1024;
-/// The minimum size that a delivery counts against that limit.
-const IN_FLIGHT_MIN_BYTES: u64 = 1024;
+const IN_FLIGHT_MIN_BYTES: usize = 1024;
+const IN_FLIGHT_MAX_BYTES: usize = 2 * 1024 * 1024;
 /// The sends that are acknowledged within this time are deleted by one change.
 const DELETION_DELAY: Duration = Duration::from_millis(50);
 const DELETIONS_PER_CHANGE_MAX: usize = 256;
@@ -67,14 +66,12 @@ impl DeliveryProgress {
 
 pub(super) struct Courier<'a> {
     executor: &'a TurnExecutor,
-    first_attempt_bytes: Semaphore,
-    retry_bytes: Semaphore,
+    budget: InFlightBudget,
 }
 
 impl<'a> Courier<'a> {
     pub(super) fn new(executor: &'a TurnExecutor) -> Self {
-        let budget = || Semaphore::new(IN_FLIGHT_MAX_BYTES as usize);
-        Self { executor, first_attempt_bytes: budget(), retry_bytes: budget() }
+        Self { executor, budget: InFlightBudget::new(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES) }
     }
 
     /// Never returns.
@@ -84,12 +81,8 @@ impl<'a> Courier<'a> {
 
     async fn run_partition(&self, slot: &StateSlot) {
         loop {
-            let grant = slot.lock().grant.clone().filter(|grant| !grant.is_revoked());
-
-            match grant {
-                Some(grant) => _ = self.run_grant(slot, &grant).await,
-                None => slot.has_sends.notified().await,
-            }
+            let grant = slot.next_grant(&slot.has_sends).await;
+            let _ = self.run_grant(slot, &grant).await;
         }
     }
 
@@ -120,7 +113,10 @@ impl<'a> Courier<'a> {
 
                     progress.in_flight.remove(&target);
                     progress.acknowledged.extend(through.map(|position| (target, position)));
-                    self.record_success(grant, target, &mut progress)?;
+
+                    if self.record_success(grant, target)? {
+                        self.delete(grant, &mut progress)?;
+                    }
                 }
                 () = slot.has_sends.notified() => {}
             }
@@ -129,23 +125,15 @@ impl<'a> Courier<'a> {
         }
     }
 
-    fn record_success(
-        &self,
-        grant: &Grant,
-        target: PartitionId,
-        progress: &mut DeliveryProgress,
-    ) -> Result<(), ServiceError> {
+    /// Returns whether to delete the acknowledged sends at once. They must not be the reason that a turn finds no room.
+    fn record_success(&self, grant: &Grant, target: PartitionId) -> Result<bool, ServiceError> {
         let store = &self.executor.store;
         let mut held = store.owned(grant)?;
 
         held.failed_deliveries.remove(&target);
         held.new_targets.insert(target);
 
-        // Acknowledged sends must not be the reason that a turn finds no room.
-        let needs_room = held.data.sends.usage().is_congested(store.quota_bytes() / 2);
-        drop(held);
-
-        if needs_room { self.delete(grant, progress) } else { Ok(()) }
+        Ok(held.data.sends.usage().is_congested(store.quota_bytes() / 2))
     }
 
     fn delete(&self, grant: &Grant, progress: &mut DeliveryProgress) -> Result<(), ServiceError> {
@@ -169,7 +157,9 @@ impl<'a> Courier<'a> {
         mut after: Option<MessageId>,
     ) -> Result<(PartitionId, Option<MessageId>), ServiceError> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        let mut budget = &self.first_attempt_bytes;
+        let mut queue = AttemptQueue::FirstAttempts;
+        let store = &self.executor.store;
+        let mut attempts = AttemptRecord::new(store.clock.now());
 
         loop {
             let Some((batch, version)) = self.read_batch(grant, target, after)? else {
@@ -178,7 +168,7 @@ impl<'a> Courier<'a> {
             };
 
             let Some((last, send)) = batch.sends.last() else { return Ok((target, None)) };
-            let Err(reason) = self.attempt(grant, &batch, version, &send.to, budget).await else {
+            let Err(reason) = self.attempt(grant, &batch, version, &send.to, queue).await else {
                 return Ok((target, Some(*last)));
             };
 
@@ -187,9 +177,10 @@ impl<'a> Courier<'a> {
             }
 
             let delay = backoff.next_delay();
-            self.record_failure(grant, target, &reason, delay)?;
+            attempts.record_failure(Some(&reason), store.clock.now() + delay);
+            store.owned(grant)?.failed_deliveries.insert(target, attempts.clone());
 
-            budget = &self.retry_bytes;
+            queue = AttemptQueue::Retries;
             sleep(delay).await;
         }
     }
@@ -231,7 +222,7 @@ impl<'a> Courier<'a> {
         batch: &SendBatch,
         version: Version,
         key: &str,
-        budget: &Semaphore,
+        queue: AttemptQueue,
     ) -> DeliveryOutcome {
         // A delivered send cannot be taken back, so its turn must survive even a power failure.
         if guard::holds(Guard::SendAfterSync) {
@@ -239,39 +230,17 @@ impl<'a> Courier<'a> {
         }
 
         let bytes: u64 = batch.sends.iter().map(|(_, send)| send.bytes()).sum();
-        let _permit = budget.acquire_many(bytes.clamp(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES) as u32).await;
+        let _permit = self.budget.acquire(queue, bytes as usize).await;
 
         let ring = self.executor.ring().ok_or("the node is starting or leaving")?;
         let payload = encode(batch).map_err(|error| error.message)?;
 
-        match ring.call(key, DELIVER_OPERATION, payload).once().await {
+        match ring.call(key, InternalOperation::Deliver.name(), payload).once().await {
             Ok(reply) => decode(&reply.payload).map_err(|error| error.message)?,
             Err(CallError::Service(error)) if Rejection::of(&error).is_unknown_state_command() => {
                 Err("the target's owner runs a release before 0.6; upgrade all nodes".to_owned())
             }
             Err(error) => Err(error.to_string()),
         }
-    }
-
-    fn record_failure(
-        &self,
-        grant: &Grant,
-        target: PartitionId,
-        reason: &str,
-        delay: Duration,
-    ) -> Result<(), ServiceError> {
-        let now = self.executor.store.clock.now();
-        let mut held = self.executor.store.owned(grant)?;
-        let earlier = held.failed_deliveries.get(&target);
-
-        let failure = DeliveryFailure {
-            attempts: earlier.map_or(1, |failure| failure.attempts.saturating_add(1)),
-            last_error: format!("{reason:.300}"),
-            first_failed_at: earlier.map_or(now, |failure| failure.first_failed_at),
-            retry_at: now + delay,
-        };
-
-        held.failed_deliveries.insert(target, failure);
-        Ok(())
     }
 }

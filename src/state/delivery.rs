@@ -10,17 +10,15 @@ use serde::{Deserialize, Serialize};
 use super::data::rows::{MessageId, Row};
 use super::data::sends::{KeySend, SendRow};
 use super::durability::{self, CommitRule};
-use super::executor::{TurnExecutor, UncommittedOutcome};
+use super::executor::TurnExecutor;
 use super::held::HeldPartition;
 use super::inspection::{decode, encode};
 use super::store::StateStore;
+use super::transition::TurnOutcome;
 use crate::rpc::Rejection;
-use crate::service::{Grant, Request, ServiceError};
+use crate::service::{Grant, Preparation, Request, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Version};
-
-/// Takes a `SendBatch` for the partition of the call's key, and returns a `DeliveryOutcome`.
-pub(super) const DELIVER_OPERATION: &str = "$deliver";
 
 /// Either all sends are in the inbox, or the source must retry for this reason.
 pub(super) type DeliveryOutcome = Result<(), String>;
@@ -34,16 +32,17 @@ pub(super) struct SendBatch {
     pub(super) sends: Vec<(MessageId, Arc<KeySend>)>,
 }
 
-/// Also returns the rule under which the outcome may be shown. The source deletes acknowledged sends, so they must
+/// Also returns the wait that must end before the source gets the outcome. It deletes acknowledged sends, so they must
 /// survive a power failure here.
 pub(super) async fn accept(
     executor: &TurnExecutor,
     grant: &Grant,
     request: &Request,
-) -> Result<(UncommittedOutcome, Option<CommitRule>), ServiceError> {
+) -> Result<(TurnOutcome, Option<Preparation>), ServiceError> {
     let SendBatch { source, source_bytes, mut sends } = decode(&request.payload)?;
     let respond = |outcome: DeliveryOutcome, version, waits: bool| {
-        Ok((UncommittedOutcome { outcome: encode(&outcome), version }, waits.then_some(CommitRule::Synced)))
+        let synced = if waits { durability::commit_wait(grant, CommitRule::Synced, version, false) } else { None };
+        Ok((encode(&outcome), synced))
     };
 
     if let Err(reason) = check_replicas(executor, grant, request).await {
@@ -57,7 +56,10 @@ pub(super) async fn accept(
     }
 
     let Some(&(through, _)) = sends.last() else {
-        return respond(Ok(()), held.data.version(), guard::holds(Guard::AckAfterSync));
+        let version = held.data.version();
+        drop(held);
+
+        return respond(Ok(()), version, guard::holds(Guard::AckAfterSync));
     };
 
     if let Some(obstacle) = find_obstacle(&executor.store, &held, source_bytes) {

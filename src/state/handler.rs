@@ -86,6 +86,23 @@ pub(crate) struct TurnInput {
     pub(crate) event: TurnEvent,
 }
 
+impl TurnInput {
+    /// The body of the call, send or message.
+    pub(crate) fn payload(&self) -> &[u8] {
+        match &self.event {
+            TurnEvent::Call(request, _) => &request.payload,
+            TurnEvent::Message(message) => &message.payload,
+            TurnEvent::Send(send, _) => &send.body,
+            TurnEvent::Timer(_) => &[],
+        }
+    }
+
+    /// An estimate of the size of the turn's change.
+    pub(super) fn bytes(&self) -> usize {
+        self.payload().len() + self.state.as_deref().map_or(0, str::len)
+    }
+}
+
 pub(crate) struct TurnOutput {
     pub(crate) reply: Bytes,
     pub(crate) effects: TurnEffects,

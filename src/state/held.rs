@@ -9,35 +9,18 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::data::attempts::CallAttempts;
-use super::data::due::{DueKind, STALL_TIME, Stall};
+use super::data::due::{DueKind, Stall};
 use super::data::frozen::FrozenPartition;
 use super::data::partition::PartitionState;
 use super::data::rows::{MarkRow, MessageId};
 use super::data::sends::KeySend;
 use crate::consumer::StreamMessage;
 use crate::service::{Grant, ServiceError};
-use crate::types::{Epoch, ErrorCode, PartitionId, Time, Version};
+use crate::types::{AttemptRecord, Epoch, ErrorCode, PartitionId, Time, Version};
 
 /// The number of exports that can read one partition at once, and how long the copy of one is kept without a request.
 const FROZEN_MAX: usize = 4;
 const FROZEN_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The attempts of this owner to deliver sends to one partition.
-pub(super) struct DeliveryFailure {
-    pub(super) attempts: u32,
-    pub(super) last_error: String,
-    pub(super) first_failed_at: Time,
-    pub(super) retry_at: Time,
-}
-
-/// The attempts of this owner to publish one message.
-#[derive(Default)]
-pub(super) struct PublishFailure {
-    pub(super) attempts: u32,
-    pub(super) last_error: String,
-    /// Whether any attempt has got as far as sending it.
-    pub(super) was_sent: bool,
-}
 
 /// Identifies one attempt to handle a stream message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,12 +52,13 @@ pub(super) struct HeldPartition {
     /// Cancelled when the release of that grant begins.
     pub(super) releasing: CancellationToken,
     /// The messages that the owner has failed to publish.
-    pub(super) failed_messages: BTreeMap<MessageId, PublishFailure>,
+    pub(super) failed_messages: BTreeMap<MessageId, AttemptRecord>,
     /// When they are retried.
     pub(super) publish_retry_at: Time,
     /// The partitions for which sends were added since the courier last looked.
     pub(super) new_targets: BTreeSet<PartitionId>,
-    pub(super) failed_deliveries: BTreeMap<PartitionId, DeliveryFailure>,
+    /// By their targets.
+    pub(super) failed_deliveries: BTreeMap<PartitionId, AttemptRecord>,
     /// The partition accepts no sends until these times, each for the export with that ID.
     pub(super) holds: BTreeMap<u64, Time>,
     pub(super) attempts: CallAttempts,
@@ -116,6 +100,24 @@ impl HeldPartition {
         self.watched_keys.remove(key);
     }
 
+    /// Fails unless this node still owns the partition under `grant`.
+    pub(super) fn check_owner(&self, grant: &Grant) -> Result<(), ServiceError> {
+        let is_same_grant = self.grant.as_ref().is_some_and(|current| current.token == grant.token);
+
+        if !is_same_grant || grant.is_revoked() {
+            return Err(ServiceError::safe_to_retry("this node no longer owns the partition"));
+        }
+
+        Ok(())
+    }
+
+    /// Fails if the partition takes no calls. Returns a kind of work whose last attempt found the key's queue full.
+    pub(super) fn admit_call(&mut self, key: &str) -> Result<Option<DueKind>, ServiceError> {
+        self.check_takes_calls()?;
+
+        Ok(DueKind::ALL.into_iter().find(|kind| self.data.due(*kind).take_crowded_out(key)))
+    }
+
     /// The grant, if timers may fire, and messages and sends leave. Until a partition has started, its previous owner
     /// can resume with the state that it handed off.
     pub(super) fn active_grant(&self) -> Option<&Grant> {
@@ -139,12 +141,17 @@ impl HeldPartition {
     }
 
     /// The keys whose next message has failed and still waits, oldest message first.
-    pub(super) fn publish_failures(&self) -> impl Iterator<Item = (&str, &PublishFailure)> {
+    pub(super) fn publish_failures(&self) -> impl Iterator<Item = (&str, &AttemptRecord)> {
         self.failed_messages.iter().filter_map(|(id, failure)| Some((&*self.data.outbox().get(id)?.key, failure)))
     }
 
+    pub(super) fn retry_publishes_at(&mut self, time: Time) {
+        self.publish_retry_at = time;
+        self.failed_messages.values_mut().for_each(|attempts| attempts.retry_at = time);
+    }
+
     /// The outgoing sends whose delivery has failed.
-    pub(super) fn undelivered(&self) -> impl Iterator<Item = (&KeySend, &DeliveryFailure)> {
+    pub(super) fn undelivered(&self) -> impl Iterator<Item = (&KeySend, &AttemptRecord)> {
         self.failed_deliveries.iter().flat_map(|(target, failure)| {
             self.data.sends.outgoing_to(*target, None).map(move |(_, send)| (&**send, failure))
         })
@@ -159,24 +166,24 @@ impl HeldPartition {
             return Some(Stall { due_at: Time::ZERO, description: description.to_owned() });
         }
 
-        if let Some((key, failure)) = self.publish_failures().next() {
-            let description = format!("a message of key '{key:.64}' is not published: {}", failure.last_error);
+        let mut publishes = self.publish_failures();
+        if let Some((key, cause)) = publishes.find_map(|(key, attempts)| Some((key, attempts.stall_cause(now)?))) {
+            let description = format!("a message of key '{key:.64}' is not published: {cause}");
             return Some(Stall { due_at: Time::ZERO, description });
         }
 
-        let timer = data.timers.describe_failure(|key| match &data.entry(key).timers.earliest()?.name {
+        let timer = data.timers.describe_stall(now, |key| match &data.entry(key).timers.earliest()?.name {
             Some(name) => Some(format!("the timer '{name:.64}' of key '{key:.64}'")),
             None => Some(format!("the timer of key '{key:.64}'")),
         });
 
-        let send = data.sends.due.describe_failure(|key| Some(data.sends.next_for(key)?.1.describe()));
+        let send = data.sends.due.describe_stall(now, |key| Some(data.sends.next_for(key)?.1.describe()));
         timer.into_iter().chain(send).min().or_else(|| self.describe_delivery_stall(now))
     }
 
     fn describe_delivery_stall(&self, now: Time) -> Option<Stall> {
-        let (send, failure) =
-            self.undelivered().find(|(_, failure)| now.since(failure.first_failed_at) >= STALL_TIME)?;
-        let description = format!("{} is not delivered: {}", send.describe(), failure.last_error);
+        let (send, cause) = self.undelivered().find_map(|(send, attempts)| Some((send, attempts.stall_cause(now)?)))?;
+        let description = format!("{} is not delivered: {cause}", send.describe());
 
         Some(Stall { due_at: now, description })
     }

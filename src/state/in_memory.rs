@@ -51,10 +51,9 @@ pub(super) async fn start_consuming(
     let node = test_ring.prepare_node(node, service.clone()).await;
 
     let access = in_memory::access_of(test_ring, &node);
-    let (stream, consumer) = open_stream(&service, options, node.parts.limits.execution, access).await?;
+    let stream = open_stream(&service, options, node.parts.limits.execution, access).await?;
 
     let ring = in_memory::start(stream, test_ring, node).await?;
-    let _ = consumer.ring.set(ring.downgrade());
     settings.spawn_tasks(&ring, &service, BusSink(ring.bus()));
 
     Ok(ring)

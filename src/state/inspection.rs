@@ -1,5 +1,5 @@
-//! The internal operations with which operators read, list and change state, and their messages. They are
-//! encoded with postcard, so fields can only be appended.
+//! The messages with which operators read and list state. They are encoded with postcard, so fields can only be
+//! appended.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::time::Duration;
@@ -12,22 +12,6 @@ use super::data::partition::{KeyEntry, PartitionState};
 use crate::rpc::{CallError, Rejection};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, SharedSort, Time};
-
-/// Returns an `Option<KeyState>`, extended by the JSON of the rest of a `KeyReport`.
-pub(super) const GET_OPERATION: &str = "$get";
-/// Takes a `ListRequest` for the partition of the call's key, and returns a `KeyPage`.
-pub(super) const LIST_OPERATION: &str = "$list";
-/// Like `LIST_OPERATION`, for the keys with a failing timer, send or message.
-pub(super) const FAILING_OPERATION: &str = "$failing";
-/// Takes the new state as JSON text.
-pub(super) const SET_OPERATION: &str = "$set";
-/// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
-pub(super) const DELETE_OPERATION: &str = "$delete";
-/// Returns whether the key had a message that could not be published, or a failing send. The extension describes
-/// that send.
-pub(super) const SKIP_OPERATION: &str = "$skip";
-/// Discards the key's waiting sends, and returns their number.
-pub(super) const DISCARD_OPERATION: &str = "$discard";
 
 /// The size of a listed key apart from its name.
 const SUMMARY_OVERHEAD_BYTES: usize = 32;

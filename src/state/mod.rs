@@ -41,20 +41,22 @@
 //! - `watch` follows the replies of reads.
 //! - `backup` serves and requests exports and imports.
 //! - `data` has a partition's contents and their format.
-//! - Execution: `store` has the `held` partitions and commits changes. `executor` runs a turn, `validation` checks its
-//!   effects, and `durability` says when its outcome may be shown. `service` connects them to the ring, and `stats`
-//!   reports on them. `full_reply` carries a call's headers and status.
+//! - Turns: `transition` starts and ends them in a `held` partition, `validation` checks their effects, and `commit`
+//!   applies them, all without I/O. The `executor` drives those steps, the `store` replicates the changes, and
+//!   `durability` says when an outcome may be shown. `full_reply` carries a call's headers and status.
+//! - The ring: `service` dispatches calls and each internal `operation`, and `stats` reports on them.
 //! - Output: `publisher` passes messages to the `subjects` that are allowed, through `streams`. `courier` passes sends
-//!   to their targets' partitions, in a `delivery`.
-//! - `background_turns`: the `scheduler` starts those of timers and sends, and `consumption` those of stream messages.
+//!   to their targets' partitions, in a `delivery`. Each has a `budget`.
+//! - The `scheduler` requests the turns of timers and sends, and `consumption` those of stream messages.
 //!
 //! Every turn, also that of a timer, send or message, is a call through the ring. The ring therefore serialises the
 //! turns of a key, and waits for them before a handoff.
 
-mod background_turns;
 mod backup;
+mod budget;
 mod builder;
 mod client;
+mod commit;
 mod consumption;
 mod courier;
 mod data;
@@ -67,6 +69,7 @@ mod held;
 #[cfg(feature = "testing")]
 mod in_memory;
 mod inspection;
+mod operation;
 mod publisher;
 mod queries;
 mod recent_turns;
@@ -78,6 +81,7 @@ mod stats;
 mod store;
 mod streams;
 mod subjects;
+mod transition;
 mod turn;
 mod validation;
 mod watch;
@@ -106,6 +110,7 @@ pub(crate) use self::{
     data::timers::{NAMED_TIMERS_MAX, check_timer_name},
     full_reply::{FULL_REPLIES, FullReply, with_headers},
     handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
+    operation::InternalOperation,
     service::{STATE_KIND, StateService},
     stats::StateStats,
     turn::{RequestedSend, TimerUpdate, TurnEffects, Update},

@@ -13,25 +13,24 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage, PendingMessage};
+use super::budget::InFlightBudget;
+use super::data::due::AttemptQueue;
+use super::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage, PendingMessage, Row};
 use super::durability::{CommitRule, commit_wait, wait_until_durable};
 use super::executor::TurnExecutor;
 use super::held::HeldPartition;
 use super::store::{StateSlot, StateStore};
 use super::subjects::message_id;
 use crate::service::Grant;
-use crate::types::Backoff;
 use crate::types::guard::{self, Guard};
+use crate::types::{AttemptRecord, Backoff, Time};
 
 const BATCH_MESSAGES_MAX: usize = 256;
-/// Limits the unacknowledged bytes of a node's first attempts, and of its retries, so that a backlog does not delay its
-/// other traffic on a slow link.
-const IN_FLIGHT_MAX_BYTES: usize = 1024 * 1024;
-/// The minimum size that a message counts against that limit.
 const IN_FLIGHT_MIN_BYTES: usize = 4096;
+const IN_FLIGHT_MAX_BYTES: usize = 1024 * 1024;
 /// How long a planned release waits for an acknowledgement.
 pub(super) const RELEASE_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How soon messages are looked at again while their partition cannot serve.
@@ -68,8 +67,10 @@ struct Outbox<'a> {
 }
 
 impl<'a> Outbox<'a> {
-    fn new(slot: &'a StateSlot, grant: Grant, releasing: CancellationToken) -> Self {
+    fn new(slot: &'a StateSlot, grant: Grant) -> Self {
+        let releasing = slot.lock().releasing.clone();
         let progress = OutboxProgress { next: Unbounded, blocked: BTreeSet::new() };
+
         Self { slot, grant, releasing, progress: Mutex::new(progress), has_blocked_keys: Notify::new() }
     }
 
@@ -134,14 +135,12 @@ struct FailedPublish {
 pub(super) struct Publisher<'a> {
     executor: &'a TurnExecutor,
     sink: &'a dyn MessageSink,
-    first_attempt_bytes: Semaphore,
-    retry_bytes: Semaphore,
+    budget: InFlightBudget,
 }
 
 impl<'a> Publisher<'a> {
     pub(super) fn new(executor: &'a TurnExecutor, sink: &'a dyn MessageSink) -> Self {
-        let budget = || Semaphore::new(IN_FLIGHT_MAX_BYTES);
-        Self { executor, sink, first_attempt_bytes: budget(), retry_bytes: budget() }
+        Self { executor, sink, budget: InFlightBudget::new(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES) }
     }
 
     /// Never returns.
@@ -151,17 +150,7 @@ impl<'a> Publisher<'a> {
 
     async fn run_partition(&self, slot: &StateSlot) {
         loop {
-            let outbox = {
-                let held = slot.lock();
-                let grant = held.grant.clone().filter(|grant| !grant.is_revoked());
-
-                grant.map(|grant| Outbox::new(slot, grant, held.releasing.clone()))
-            };
-
-            let Some(outbox) = outbox else {
-                slot.has_messages.notified().await;
-                continue;
-            };
+            let outbox = Outbox::new(slot, slot.next_grant(&slot.has_messages).await);
 
             tokio::select! {
                 biased;
@@ -193,7 +182,7 @@ impl<'a> Publisher<'a> {
                 continue;
             }
 
-            let failed = self.publish_batch(outbox, batch, &self.first_attempt_bytes).await;
+            let failed = self.publish_batch(outbox, batch, AttemptQueue::FirstAttempts).await;
             if !failed.is_empty() {
                 outbox.progress().blocked.extend(failed);
                 outbox.has_blocked_keys.notify_one();
@@ -212,7 +201,7 @@ impl<'a> Publisher<'a> {
             }
 
             let delay = backoff.next_delay();
-            outbox.slot.lock().publish_retry_at = self.executor.store.clock.now() + delay;
+            outbox.slot.lock().retry_publishes_at(self.executor.store.clock.now() + delay);
             tokio::time::sleep(delay).await;
 
             let mut recovered = outbox.progress().blocked.clone();
@@ -220,7 +209,7 @@ impl<'a> Publisher<'a> {
             let Some(messages) = messages else { return };
 
             for batch in messages.chunks(BATCH_MESSAGES_MAX) {
-                for key in self.publish_batch(outbox, batch.to_vec(), &self.retry_bytes).await {
+                for key in self.publish_batch(outbox, batch.to_vec(), AttemptQueue::Retries).await {
                     recovered.remove(&key);
                 }
             }
@@ -233,10 +222,14 @@ impl<'a> Publisher<'a> {
     }
 
     /// Returns the keys that have failed.
-    async fn publish_batch(&self, outbox: &Outbox<'_>, batch: Batch, budget: &Semaphore) -> Vec<Arc<str>> {
+    async fn publish_batch(&self, outbox: &Outbox<'_>, batch: Batch, queue: AttemptQueue) -> Vec<Arc<str>> {
         let grant = &outbox.grant;
         let Some((last, _)) = batch.last() else { return Vec::new() };
-        let committed = wait_until_committed(grant, *last).await;
+        let started_at = self.executor.store.clock.now();
+
+        // A published message cannot be taken back, so its turn must survive even a power failure.
+        let is_guarded = guard::holds(Guard::PublishAfterCommit);
+        let committed = if is_guarded { wait_until_durable(grant, last.version).await } else { Ok(()) };
         let _publishing = outbox.slot.publishing.read().await;
 
         let mut by_key: BTreeMap<Arc<str>, Vec<(MessageId, OutgoingMessage)>> = BTreeMap::new();
@@ -244,22 +237,10 @@ impl<'a> Publisher<'a> {
             by_key.entry(message.key).or_default().push((id, message.content));
         }
 
-        let outcomes = match committed {
-            Ok(()) => {
-                join_all(by_key.into_iter().map(|(key, messages)| self.publish_key(outbox, key, messages, budget)))
-                    .await
-            }
-            Err(reason) => {
-                let not_sent = |key, id| {
-                    let failure = FailedPublish { id, reason: reason.clone(), was_sent: false };
-                    KeyOutcome { key, stored: Vec::new(), failure: Some(failure) }
-                };
+        let publish = |(key, messages)| self.publish_key(outbox, key, messages, &committed, queue);
+        let outcomes = join_all(by_key.into_iter().map(publish)).await;
 
-                by_key.into_iter().map(|(key, messages)| not_sent(key, messages[0].0)).collect()
-            }
-        };
-
-        self.record(grant, outcomes)
+        self.record(grant, outcomes, started_at)
     }
 
     /// Publishes the messages in order, up to the first failure, or until the partition is being released.
@@ -268,18 +249,22 @@ impl<'a> Publisher<'a> {
         outbox: &Outbox<'_>,
         key: Arc<str>,
         messages: Vec<(MessageId, OutgoingMessage)>,
-        budget: &Semaphore,
+        committed: &Result<(), String>,
+        queue: AttemptQueue,
     ) -> KeyOutcome {
         let grant = &outbox.grant;
         let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None };
 
         for (id, mut message) in messages {
+            if let Err(reason) = committed.clone() {
+                return KeyOutcome { failure: Some(FailedPublish { id, reason, was_sent: false }), ..outcome };
+            }
+
             if message.own_id().is_none() {
                 message.headers.push((MESSAGE_ID_HEADER.to_owned(), message_id(grant, id)));
             }
 
-            let weight = message.body.len().clamp(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES);
-            let _permit = outbox.releasing.run_until_cancelled(budget.acquire_many(weight as u32)).await;
+            let _permit = outbox.releasing.run_until_cancelled(self.budget.acquire(queue, message.body.len())).await;
 
             if outbox.releasing.is_cancelled() {
                 break;
@@ -287,8 +272,7 @@ impl<'a> Publisher<'a> {
 
             if !grant.is_current() {
                 let reason = "this node's lease has lapsed".to_owned();
-                outcome.failure = Some(FailedPublish { id, reason, was_sent: false });
-                break;
+                return KeyOutcome { failure: Some(FailedPublish { id, reason, was_sent: false }), ..outcome };
             }
 
             // An operator may have discarded it.
@@ -297,8 +281,7 @@ impl<'a> Publisher<'a> {
             }
 
             if let Err(reason) = self.store_message(outbox, message).await {
-                outcome.failure = Some(FailedPublish { id, reason, was_sent: true });
-                break;
+                return KeyOutcome { failure: Some(FailedPublish { id, reason, was_sent: true }), ..outcome };
             }
 
             outcome.stored.push(id);
@@ -322,49 +305,40 @@ impl<'a> Publisher<'a> {
     }
 
     /// Deletes the stored messages, and returns the keys that have failed.
-    fn record(&self, grant: &Grant, outcomes: Vec<KeyOutcome>) -> Vec<Arc<str>> {
+    fn record(&self, grant: &Grant, outcomes: Vec<KeyOutcome>, started_at: Time) -> Vec<Arc<str>> {
         let TurnExecutor { store, counters, .. } = self.executor;
-        let mut stored = Vec::new();
-        let mut failed = Vec::new();
-        let mut failures = Vec::new();
-
-        for outcome in outcomes {
-            stored.extend(outcome.stored);
-
-            if let Some(failure) = outcome.failure {
-                failures.push(failure);
-                counters.publish_failures.fetch_add(1, Ordering::Relaxed);
-                failed.push(outcome.key);
-            }
-        }
-
-        counters.messages_published.fetch_add(stored.len() as u64, Ordering::Relaxed);
+        let stored = outcomes.iter().flat_map(|outcome| &outcome.stored);
+        let deletions = Vec::from_iter(stored.map(|id| Row::Message { id: *id, message: None }));
+        counters.messages_published.fetch_add(deletions.len() as u64, Ordering::Relaxed);
 
         // If ownership has ended, the next owner sends the messages again.
-        if !stored.is_empty() {
-            let _ = store.remove_messages(grant, &stored);
+        if !deletions.is_empty() {
+            let _ = store.commit_rows(grant, deletions);
         }
+
+        let (failed_keys, failures): (Vec<_>, Vec<_>) =
+            outcomes.into_iter().filter_map(|outcome| Some((outcome.key, outcome.failure?))).unzip();
+        counters.publish_failures.fetch_add(failures.len() as u64, Ordering::Relaxed);
 
         if !failures.is_empty()
             && let Ok(mut held) = store.owned(grant)
         {
-            record_failures(&mut held, failures);
+            record_failures(&mut held, failures, started_at);
         }
 
-        failed
+        failed_keys
     }
 }
 
-fn record_failures(held: &mut HeldPartition, failures: Vec<FailedPublish>) {
-    let HeldPartition { data, failed_messages, .. } = held;
+fn record_failures(held: &mut HeldPartition, failures: Vec<FailedPublish>, started_at: Time) {
+    let HeldPartition { data, failed_messages, publish_retry_at, .. } = held;
     failed_messages.retain(|id, _| data.outbox().contains_key(id));
 
     for FailedPublish { id, reason, was_sent } in failures {
-        let recorded = failed_messages.entry(id).or_default();
+        let attempts = failed_messages.entry(id).or_insert_with(|| AttemptRecord::new(started_at));
 
-        recorded.attempts = recorded.attempts.saturating_add(1);
-        recorded.last_error = format!("{reason:.300}");
-        recorded.was_sent |= was_sent;
+        attempts.record_failure(Some(&reason), *publish_retry_at);
+        attempts.runs = attempts.runs.saturating_add(was_sent.into());
     }
 }
 
@@ -381,13 +355,4 @@ pub(super) async fn finish_publishing(store: &StateStore, grant: &Grant) {
         // The handoff itself deals with replicas that fail.
         let _ = committed.await;
     }
-}
-
-/// A published message cannot be taken back, so its turn must survive even a power failure.
-async fn wait_until_committed(grant: &Grant, id: MessageId) -> Result<(), String> {
-    if !guard::holds(Guard::PublishAfterCommit) {
-        return Ok(());
-    }
-
-    wait_until_durable(grant, id.version).await
 }

@@ -1,38 +1,23 @@
 //! The owner's side of an operator's reads. They run beside a key's turns, so that a key whose handler hangs can be
-//! inspected. Start at `execute`.
+//! inspected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::data::due::DueAttempts;
-use super::executor::{TurnExecutor, UncommittedOutcome};
+use super::executor::TurnExecutor;
 use super::full_reply::split_headers;
 use super::held::HeldPartition;
-use super::inspection::{self, FAILING_OPERATION, GET_OPERATION, LIST_OPERATION, ListRequest};
+use super::inspection::{self, ListRequest};
 use super::report::{EventKind, KeyReport, WaitingWork, shortened};
+use super::store::StateStore;
+use super::transition::{OwnerResult, UncommittedOutcome};
 use super::validation::parse_key;
 use crate::consumer::{LaneBacklog, PartitionTasks};
 use crate::service::{Grant, Request, ServiceError};
-use crate::types::Time;
+use crate::types::{AttemptRecord, Time};
 
-pub(super) const OPERATIONS: [&str; 3] = [GET_OPERATION, LIST_OPERATION, FAILING_OPERATION];
-
-/// Executes one of `OPERATIONS`.
-pub(super) fn execute(
-    executor: &TurnExecutor,
-    consumer: Option<&PartitionTasks>,
-    grant: &Grant,
-    request: &Request,
-) -> Result<UncommittedOutcome, ServiceError> {
-    match request.operation.as_str() {
-        GET_OPERATION => get(executor, consumer, grant, &parse_key(&request.key)?),
-        LIST_OPERATION => list(executor, grant, &inspection::decode(&request.payload)?),
-        _ => list_failing(executor, consumer, grant, &inspection::decode(&request.payload)?),
-    }
-}
-
-fn list(executor: &TurnExecutor, grant: &Grant, request: &ListRequest) -> Result<UncommittedOutcome, ServiceError> {
-    let store = &executor.store;
+pub(super) fn list(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerResult {
+    let request: ListRequest = inspection::decode(payload)?;
     let held = store.owned(grant)?;
 
     let entries = held.data.keys().range::<str, _>(request.range()).map(|(key, entry)| (&**key, entry.clone()));
@@ -41,14 +26,14 @@ fn list(executor: &TurnExecutor, grant: &Grant, request: &ListRequest) -> Result
     Ok(UncommittedOutcome { outcome: inspection::encode(&page), version: held.data.version() })
 }
 
-fn list_failing(
-    executor: &TurnExecutor,
+pub(super) fn list_failing(
+    store: &StateStore,
     consumer: Option<&PartitionTasks>,
     grant: &Grant,
-    request: &ListRequest,
-) -> Result<UncommittedOutcome, ServiceError> {
+    payload: &[u8],
+) -> OwnerResult {
+    let request: ListRequest = inspection::decode(payload)?;
     let with_failing_message = consumer.map(|consumer| consumer.failing_keys(grant.partition)).unwrap_or_default();
-    let store = &executor.store;
     let held = store.owned(grant)?;
 
     let mut keys = BTreeSet::new();
@@ -64,12 +49,13 @@ fn list_failing(
     Ok(UncommittedOutcome { outcome: inspection::encode(&page), version: held.data.version() })
 }
 
-fn get(
+pub(super) fn get(
     executor: &TurnExecutor,
     consumer: Option<&PartitionTasks>,
     grant: &Grant,
-    key: &Arc<str>,
-) -> Result<UncommittedOutcome, ServiceError> {
+    request: &Request,
+) -> OwnerResult {
+    let key = &parse_key(&request.key)?;
     let now = executor.store.clock.now();
 
     // The server calls the service under its own lock, so it is queried before the partition is locked.
@@ -111,8 +97,9 @@ fn waiting_timer(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWo
     let mut work = WaitingWork::new(EventKind::Timer, timers.all().len() as u64);
     work.name = first.name.as_deref().map(shortened);
     work.next_attempt = first.due_at.since(now);
+    work.last_error = import_wait(held);
 
-    Some(with_attempts(work, held, held.data.timers.attempts_of(key), now))
+    Some(with_attempts(work, held.data.timers.attempts_of(key), now))
 }
 
 fn received_sends(held: &HeldPartition, key: &Arc<str>, now: Time) -> Option<WaitingWork> {
@@ -122,25 +109,19 @@ fn received_sends(held: &HeldPartition, key: &Arc<str>, now: Time) -> Option<Wai
     let mut work = WaitingWork::new(EventKind::Send, sends.received_by(key).count() as u64);
     work.name = Some(shortened(&first.operation));
     work.peer = Some(shortened(&first.from));
+    work.last_error = import_wait(held);
 
-    Some(with_attempts(work, held, sends.due.attempts_of(key), now))
+    Some(with_attempts(work, sends.due.attempts_of(key), now))
 }
 
-fn with_attempts(
-    mut work: WaitingWork,
-    held: &HeldPartition,
-    attempts: Option<DueAttempts<'_>>,
-    now: Time,
-) -> WaitingWork {
-    work.last_error = held.data.is_importing().then(|| "the partition waits for an import to finish".to_owned());
+fn import_wait(held: &HeldPartition) -> Option<String> {
+    held.data.is_importing().then(|| "the partition waits for an import to finish".to_owned())
+}
 
-    if let Some(attempts) = attempts {
-        work.attempts = attempts.failures;
-        work.last_error = attempts.last_error.map(str::to_owned);
-        work.next_attempt = attempts.retry_at.unwrap_or(now).since(now);
-    }
+fn with_attempts(work: WaitingWork, attempts: Option<&AttemptRecord>, now: Time) -> WaitingWork {
+    let Some(AttemptRecord { failures, last_error, retry_at, .. }) = attempts else { return work };
 
-    work
+    WaitingWork { attempts: *failures, last_error: last_error.clone(), next_attempt: retry_at.since(now), ..work }
 }
 
 fn outgoing_sends(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWork> {
@@ -151,27 +132,15 @@ fn outgoing_sends(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingW
     work.name = Some(shortened(&oldest.operation));
     work.peer = Some(shortened(&oldest.to));
 
-    if let Some(failure) = held.failed_deliveries.get(target) {
-        work.attempts = failure.attempts;
-        work.last_error = Some(failure.last_error.clone());
-        work.next_attempt = failure.retry_at.since(now);
-    }
-
-    Some(work)
+    Some(with_attempts(work, held.failed_deliveries.get(target), now))
 }
 
 fn waiting_messages(backlog: LaneBacklog, now: Time) -> WaitingWork {
     let mut work = WaitingWork::new(EventKind::Message, backlog.count);
     work.sequence = Some(backlog.first_sequence);
+    work.name = backlog.failure.as_ref().map(|failure| shortened(&failure.subject));
 
-    if let Some(failure) = backlog.failure {
-        work.name = Some(shortened(&failure.subject));
-        work.attempts = failure.attempts;
-        work.last_error = Some(failure.error);
-        work.next_attempt = failure.retry_at.since(now);
-    }
-
-    work
+    with_attempts(work, backlog.failure.as_ref().map(|failure| &failure.attempts), now)
 }
 
 fn waiting_publishes(held: &HeldPartition, key: &str, now: Time) -> Option<WaitingWork> {
@@ -181,11 +150,5 @@ fn waiting_publishes(held: &HeldPartition, key: &str, now: Time) -> Option<Waiti
     let mut work = WaitingWork::new(EventKind::Publish, 1 + messages.count() as u64);
     work.name = Some(shortened(&held.data.outbox().get(&first)?.content.subject));
 
-    if let Some(failure) = held.failed_messages.get(&first) {
-        work.attempts = failure.attempts;
-        work.last_error = Some(failure.last_error.clone());
-        work.next_attempt = held.publish_retry_at.since(now);
-    }
-
-    Some(work)
+    Some(with_attempts(work, held.failed_messages.get(&first), now))
 }

@@ -13,22 +13,18 @@ const TURNS_PER_KEY: usize = 8;
 const KEYS_PER_GENERATION: usize = 2048;
 const OPERATION_MAX_BYTES: usize = 64;
 
-enum TurnCause {
-    Call { operation: Box<str> },
-    Timer { name: Option<Arc<str>> },
-    Send { operation: Box<str>, from: Arc<str> },
-    Message { sequence: u64 },
-}
-
-fn start_of(operation: &str) -> Box<str> {
+fn start_of(operation: &str) -> Arc<str> {
     match operation.len() {
         ..=OPERATION_MAX_BYTES => operation.into(),
-        _ => operation.chars().take(OPERATION_MAX_BYTES).collect(),
+        _ => operation.chars().take(OPERATION_MAX_BYTES).collect::<String>().into(),
     }
 }
 
 struct LoggedTurn {
-    cause: TurnCause,
+    kind: EventKind,
+    name: Option<Arc<str>>,
+    peer: Option<Arc<str>>,
+    sequence: Option<u64>,
     attempt: u32,
     started_at: Time,
     /// `None` while it runs.
@@ -38,23 +34,15 @@ struct LoggedTurn {
 
 impl LoggedTurn {
     fn summary(&self, now: Time) -> TurnSummary {
-        let (kind, name, sequence) = match &self.cause {
-            TurnCause::Call { operation } => (EventKind::Call, Some(operation.to_string()), None),
-            TurnCause::Timer { name } => (EventKind::Timer, name.as_deref().map(shortened), None),
-            TurnCause::Send { operation, .. } => (EventKind::Send, Some(operation.to_string()), None),
-            TurnCause::Message { sequence } => (EventKind::Message, None, Some(*sequence)),
-        };
-
-        let peer = if let TurnCause::Send { from, .. } = &self.cause { Some(shortened(from)) } else { None };
         let age = now.since(self.started_at);
         let without_error = if self.duration.is_some() { "ok" } else { "running" };
         let outcome = self.error_code.as_deref().unwrap_or(without_error).to_owned();
 
         TurnSummary {
-            kind,
-            name,
-            peer,
-            sequence,
+            kind: self.kind,
+            name: self.name.as_deref().map(shortened),
+            peer: self.peer.as_deref().map(shortened),
+            sequence: self.sequence,
             attempt: self.attempt,
             outcome,
             age,
@@ -110,17 +98,18 @@ impl RecentTurns {
 
     /// The key must have no other running turn.
     pub(super) fn begin(&self, input: &TurnInput) -> RunningTurn<'_> {
-        let cause = match &input.event {
-            TurnEvent::Call(request, _) => TurnCause::Call { operation: start_of(&request.operation) },
-            TurnEvent::Timer(name) => TurnCause::Timer { name: name.clone() },
+        let (kind, name, peer, sequence) = match &input.event {
+            TurnEvent::Call(request, _) => (EventKind::Call, Some(start_of(&request.operation)), None, None),
+            TurnEvent::Timer(name) => (EventKind::Timer, name.clone(), None, None),
             TurnEvent::Send(send, _) => {
-                TurnCause::Send { operation: start_of(&send.operation), from: Arc::clone(&send.from) }
+                (EventKind::Send, Some(start_of(&send.operation)), Some(send.from.clone()), None)
             }
-            TurnEvent::Message(message) => TurnCause::Message { sequence: message.sequence },
+            TurnEvent::Message(message) => (EventKind::Message, None, None, Some(message.sequence)),
         };
 
+        let attempt = input.attempt;
         let started_at = self.clock.now();
-        let turn = LoggedTurn { cause, attempt: input.attempt, started_at, duration: None, error_code: None };
+        let turn = LoggedTurn { kind, name, peer, sequence, attempt, started_at, duration: None, error_code: None };
         self.keys().push(&input.key, turn);
 
         RunningTurn { turns: self, key: Arc::clone(&input.key), has_ended: false }
@@ -168,12 +157,10 @@ impl RunningTurn<'_> {
         self.turns.end(&self.key, error_code);
     }
 
-    /// Removes a turn that did not start after all, and returns its key.
-    pub(super) fn discard(mut self) -> Arc<str> {
+    /// Removes a turn that did not start after all.
+    pub(super) fn discard(mut self) {
         self.has_ended = true;
         self.turns.discard_last(&self.key);
-
-        Arc::clone(&self.key)
     }
 }
 

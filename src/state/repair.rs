@@ -5,54 +5,50 @@ use std::sync::Arc;
 
 use serde_json::value::RawValue;
 
-use super::backup::records::{self, IMPORT_OPERATION};
+use super::backup::records;
 use super::data::due::DueKind;
-use super::data::partition::KeyEntry;
-use super::data::replies::CallIdentity;
 use super::data::rows::MessageId;
 use super::data::sends::KeySend;
 use super::durability;
-use super::executor::{CallStart, TurnExecutor, UncommittedOutcome};
+use super::executor::TurnExecutor;
 use super::handler::TurnOutput;
 use super::held::HeldPartition;
-use super::inspection::{self, DELETE_OPERATION, DISCARD_OPERATION, SET_OPERATION, SKIP_OPERATION};
+use super::inspection;
+use super::operation::InternalOperation;
+use super::transition::{OwnerResult, TurnCommand, TurnStart};
 use super::turn::{TimerUpdate, TurnEffects, Update};
 use super::validation::parse_key;
-use crate::service::{Grant, Request, ServiceError};
+use crate::service::{CallerHeaders, Grant, Request, ServiceError};
 use crate::types::NOT_EXECUTED;
 
-pub(super) const OPERATIONS: [&str; 5] =
-    [SET_OPERATION, DELETE_OPERATION, SKIP_OPERATION, DISCARD_OPERATION, IMPORT_OPERATION];
-
 impl TurnExecutor {
-    /// Executes one of `OPERATIONS`. It is deduplicated like a call, because a late duplicate would undo newer turns.
-    pub(super) async fn repair(&self, grant: &Grant, request: &Request) -> Result<UncommittedOutcome, ServiceError> {
+    /// A repair is a write without the handler. It is deduplicated, because a late duplicate would undo newer turns.
+    pub(super) async fn repair(&self, operation: InternalOperation, grant: &Grant, request: &Request) -> OwnerResult {
         let key = parse_key(&request.key)?;
-        let identity = CallIdentity::of(request);
+        let command = TurnCommand::Write(request.clone(), CallerHeaders::default());
 
-        let entry = match self.begin_call(grant, &key, identity.as_ref())? {
-            CallStart::Replay(recorded) => return Ok(recorded),
-            CallStart::Run(entry) => entry,
+        let turn = match self.start_turn(grant, Arc::clone(&key), command)? {
+            TurnStart::Replay(finished) | TurnStart::Gone(finished) => return Ok(finished),
+            TurnStart::Run(turn, _) => turn,
         };
 
-        if request.operation == IMPORT_OPERATION {
-            return records::store(self, grant, key, &entry, request).await;
+        if operation == InternalOperation::Import {
+            return records::store(self, grant, key, &turn, request).await;
         }
 
         self.store.owned(grant)?.check_takes_calls()?;
         durability::check_replicas(grant, self.commit_rule)?;
 
-        let output = match request.operation.as_str() {
-            SET_OPERATION => plan_replacement(&request.payload)?,
-            DELETE_OPERATION => {
-                plan_deletion(&*self.store.owned(grant)?, &key, &entry, inspection::decode(&request.payload)?)?
-            }
-            DISCARD_OPERATION => plan_discard(&*self.store.owned(grant)?, &key)?,
+        let output = match operation {
+            InternalOperation::Set => plan_replacement(&request.payload)?,
+            InternalOperation::Delete => plan_deletion(&*self.store.owned(grant)?, &key, &request.payload)?,
+            InternalOperation::Discard => plan_discard(&*self.store.owned(grant)?, &key)?,
             _ => plan_skip(&*self.store.owned(grant)?, &key)?,
         };
 
         let changes_state = output.effects.state != Update::Keep;
-        let finished = self.finish_call(grant, Arc::clone(&key), identity, Ok(output))?;
+        let finished = self.finish_turn(grant, &turn, Ok(output))?;
+        self.counters.count_turn(&turn.kind);
 
         if changes_state {
             self.handler.on_repair(&key);
@@ -65,14 +61,10 @@ impl TurnExecutor {
     }
 }
 
-fn plan_deletion(
-    held: &HeldPartition,
-    key: &str,
-    entry: &KeyEntry,
-    discards_messages: bool,
-) -> Result<TurnOutput, ServiceError> {
+fn plan_deletion(held: &HeldPartition, key: &str, payload: &[u8]) -> Result<TurnOutput, ServiceError> {
+    let discards_messages: bool = inspection::decode(payload)?;
     let has_messages = discards_messages && held.data.messages_of(key).next().is_some();
-    let reply = inspection::encode(&(!entry.is_empty() || has_messages))?;
+    let reply = inspection::encode(&(held.data.keys().contains_key(key) || has_messages))?;
 
     let effects = TurnEffects {
         state: Update::Clear,
@@ -112,7 +104,7 @@ fn plan_skip(held: &HeldPartition, key: &Arc<str>) -> Result<TurnOutput, Service
 }
 
 fn message_to_skip(held: &HeldPartition, key: &str) -> Option<MessageId> {
-    let has_failed = |id: &MessageId| held.failed_messages.get(id).is_some_and(|failure| failure.was_sent);
+    let has_failed = |id: &MessageId| held.failed_messages.get(id).is_some_and(|attempts| attempts.runs > 0);
     let id = held.data.messages_of(key).next().filter(has_failed)?;
 
     let content = &held.data.outbox().get(&id)?.content;

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use super::background_turns::operation_of;
 use super::data::due::{AttemptQueue, DueAttempt, DueKind};
 use super::executor::TurnExecutor;
+use super::operation::InternalOperation;
 use crate::rpc::traced;
 use crate::types::{PartitionId, Throttle, Time};
 
@@ -203,7 +203,13 @@ impl DueScheduler<'_> {
         let DueWork { partition, attempt, queue, trace } = work;
         let Some(ring) = self.executor.ring() else { return AttemptEnd { queue, retry_at: None } };
 
-        let call = ring.call(attempt.key.as_bytes(), operation_of(self.kind), Bytes::new()).timeout(self.timeout);
+        let counters = &self.executor.counters;
+        let (operation, name, failures) = match self.kind {
+            DueKind::Timer => (InternalOperation::Timer, "timer", &counters.timer_failures),
+            DueKind::Send => (InternalOperation::Send, "send", &counters.send_failures),
+        };
+
+        let call = ring.call(attempt.key.as_bytes(), operation.name(), Bytes::new()).timeout(self.timeout);
         let result = traced(trace, async { call.await }).await;
         let failure = result.err().map(|error| error.to_string());
 
@@ -211,23 +217,14 @@ impl DueScheduler<'_> {
         let now = store.clock.now();
 
         if let Some(error) = &failure {
-            self.report_failure(&attempt.key, error, warnings, now);
+            failures.fetch_add(1, Ordering::Relaxed);
+
+            if let Some(suppressed) = warnings.pass(now) {
+                tracing::warn!(key = ?attempt.key, error, suppressed, "a {name} failed; it will be retried");
+            }
         }
 
         let retry_at = store.slot(partition).lock().data.due(self.kind).finish_attempt(attempt, failure, now);
         AttemptEnd { queue, retry_at }
-    }
-
-    fn report_failure(&self, key: &str, error: &str, warnings: &Throttle, now: Time) {
-        let (name, counter) = match self.kind {
-            DueKind::Timer => ("timer", &self.executor.counters.timer_failures),
-            DueKind::Send => ("send", &self.executor.counters.send_failures),
-        };
-
-        counter.fetch_add(1, Ordering::Relaxed);
-
-        if let Some(suppressed) = warnings.pass(now) {
-            tracing::warn!(?key, error, suppressed, "a {name} failed; it will be retried");
-        }
     }
 }

@@ -12,18 +12,17 @@ use futures::StreamExt;
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
-use super::background_turns::{MESSAGE_OPERATION, SEND_OPERATION};
-use super::backup::records::IMPORT_OPERATION;
-use super::backup::{self, EXPORT_OPERATIONS, IMPORT_OPERATIONS};
+use super::backup::{export, import};
+use super::data::due::DueKind;
 use super::data::ids::PORTABLE_IDS;
-use super::delivery::{self, DELIVER_OPERATION};
 use super::durability::{CommitRule, commit_wait, sync_problem};
-use super::executor::{TurnExecutor, UncommittedOutcome};
+use super::executor::TurnExecutor;
 use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
+use super::operation::{InternalOperation, KeyAccess, OutcomeWait};
 use super::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::stats::StateStats;
-use super::watch::wire::{READ_OPERATION, WAIT_OPERATION};
-use super::{queries, repair, watch};
+use super::transition::{TurnOutcome, UncommittedOutcome};
+use super::{delivery, queries, watch};
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
@@ -75,19 +74,62 @@ impl StateService {
     }
 
     /// When the outcome of the operation may be shown. `None` for at once.
-    fn commit_rule_of(&self, grant: &Grant, operation: &str) -> Option<CommitRule> {
-        // Nobody sees their outcomes. A consumer waits for the position that follows a message instead.
-        if matches!(operation, MESSAGE_OPERATION | SEND_OPERATION) || !guard::holds(Guard::ReplyAfterCommit) {
+    fn commit_rule_of(&self, grant: &Grant, operation: Option<InternalOperation>) -> Option<CommitRule> {
+        let is_unguarded_watch = operation == Some(InternalOperation::Read) && !guard::holds(Guard::WatchAfterCommit);
+        if is_unguarded_watch || !guard::holds(Guard::ReplyAfterCommit) {
             return None;
         }
 
-        if operation == READ_OPERATION && !guard::holds(Guard::WatchAfterCommit) {
-            return None;
+        match operation.map_or(OutcomeWait::Commit, InternalOperation::outcome_wait) {
+            OutcomeWait::None => None,
+            OutcomeWait::Sync if sync_problem(grant).is_none() => Some(CommitRule::Synced),
+            OutcomeWait::Sync | OutcomeWait::Commit => Some(self.executor.commit_rule),
         }
+    }
 
-        // An import that continued after a power failure would otherwise lack some records.
-        let is_import = operation == IMPORT_OPERATION || IMPORT_OPERATIONS.contains(&operation);
-        Some(if is_import && sync_problem(grant).is_none() { CommitRule::Synced } else { self.executor.commit_rule })
+    /// Returns the outcome, and the wait that must end before the caller gets it.
+    async fn execute(
+        &self,
+        grant: &Grant,
+        request: Request,
+    ) -> Result<(TurnOutcome, Option<Preparation>), ServiceError> {
+        use InternalOperation as Operation;
+
+        let executor = &self.executor;
+        let store = &executor.store;
+        let consumer = self.consumer.get().map(Arc::as_ref);
+        let operation = if request.form == Form::Native { Operation::named(&request.operation) } else { None };
+
+        let is_read = self.only_reads(&request.operation);
+        let commit_rule = self.commit_rule_of(grant, operation);
+        let payload = &request.payload;
+
+        let UncommittedOutcome { outcome, version } = match operation {
+            None => executor.call(grant, request).await?,
+            Some(Operation::Timer) => executor.due_work(DueKind::Timer, grant, &request).await?,
+            Some(Operation::Send) => executor.due_work(DueKind::Send, grant, &request).await?,
+            Some(Operation::Message) => executor.message(grant, &request).await?,
+            Some(Operation::Deliver) => return delivery::accept(executor, grant, &request).await,
+            Some(Operation::Read) => Box::pin(watch::owner::read(executor, grant, request)).await?,
+            Some(Operation::Wait) => {
+                let changed = watch::owner::wait(store, &self.wait_permits, grant, &request)?;
+                return Ok((Ok(Bytes::new()), changed));
+            }
+            Some(Operation::Get) => queries::get(executor, consumer, grant, &request)?,
+            Some(Operation::List) => queries::list(store, grant, payload)?,
+            Some(Operation::Failing) => queries::list_failing(store, consumer, grant, payload)?,
+            Some(
+                repair
+                @ (Operation::Set | Operation::Delete | Operation::Skip | Operation::Discard | Operation::Import),
+            ) => Box::pin(executor.repair(repair, grant, &request)).await?,
+            Some(Operation::Census) => export::census(store, grant, payload, consumer.is_some())?,
+            Some(Operation::Hold) => export::hold(store, grant, payload)?,
+            Some(Operation::Export) => export::page(store, grant, payload, consumer.is_some())?,
+            Some(Operation::BeginImport) => import::begin(executor, grant, payload, consumer.is_some())?,
+            Some(Operation::FinishImport) => import::finish(executor, grant, payload)?,
+        };
+
+        Ok((outcome, commit_rule.and_then(|rule| commit_wait(grant, rule, version, is_read))))
     }
 }
 
@@ -129,42 +171,7 @@ impl Service for StateService {
     }
 
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
-        let is_read = self.only_reads(&request.operation);
-        let mut commit_rule = self.commit_rule_of(grant, &request.operation);
-
-        let consumer = self.consumer.get().map(Arc::as_ref);
-        let is_among = |operations: &[&str]| request.form == Form::Native && operations.contains(&&*request.operation);
-
-        if is_among(&[WAIT_OPERATION]) {
-            return match watch::owner::wait(&self.executor.store, &self.wait_permits, grant, &request) {
-                Ok(changed) => (Ok(Bytes::new()), changed),
-                Err(failure) => (Err(failure), None),
-            };
-        }
-
-        let executed = if is_among(&[DELIVER_OPERATION]) {
-            delivery::accept(&self.executor, grant, &request).await.map(|(outcome, rule)| {
-                commit_rule = rule;
-                outcome
-            })
-        } else if is_among(&EXPORT_OPERATIONS) || is_among(&IMPORT_OPERATIONS) {
-            backup::execute(&self.executor, grant, &request, consumer.is_some())
-        } else if is_among(&queries::OPERATIONS) {
-            queries::execute(&self.executor, consumer, grant, &request)
-        } else if is_among(&[READ_OPERATION]) {
-            Box::pin(watch::owner::read(&self.executor, grant, request)).await
-        } else if is_among(&repair::OPERATIONS) {
-            self.executor.repair(grant, &request).await
-        } else {
-            self.executor.execute(grant, request).await
-        };
-
-        match executed {
-            Ok(UncommittedOutcome { outcome, version }) => {
-                (outcome, commit_rule.and_then(|rule| commit_wait(grant, rule, version, is_read)))
-            }
-            Err(failure) => (Err(failure), None),
-        }
+        self.execute(grant, request).await.unwrap_or_else(|failure| (Err(failure), None))
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
@@ -184,10 +191,10 @@ impl Service for StateService {
     fn only_reads(&self, operation: &str) -> bool {
         let (operation, _headers) = split_headers(operation);
 
-        EXPORT_OPERATIONS.contains(&operation)
-            || queries::OPERATIONS.contains(&operation)
-            || matches!(operation, READ_OPERATION | WAIT_OPERATION)
-            || self.executor.handler.is_read(operation)
+        match InternalOperation::named(operation) {
+            Some(internal) => !matches!(internal.access(), KeyAccess::Write | KeyAccess::UnqueuedWrite),
+            None => self.executor.handler.is_read(operation),
+        }
     }
 
     fn replicates(&self) -> bool {
@@ -261,13 +268,13 @@ impl Service for StateService {
 }
 
 impl KeyQueueHooks for StateService {
-    /// An operator must be able to inspect a key whose handler hangs. Deliveries and waits run no turn.
     fn skips_queue(&self, operation: &str) -> bool {
-        queries::OPERATIONS.contains(&operation) || matches!(operation, DELIVER_OPERATION | WAIT_OPERATION)
+        InternalOperation::named(operation)
+            .is_some_and(|internal| !matches!(internal.access(), KeyAccess::Write | KeyAccess::Read))
     }
 
     fn is_long_poll(&self, operation: &str) -> bool {
-        operation == WAIT_OPERATION
+        InternalOperation::named(operation).is_some_and(|internal| internal.access() == KeyAccess::LongPoll)
     }
 
     fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool {

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::data::partition::PartitionState;
 use super::store::StateStore;
+use super::transition::TurnKind;
 use crate::health::Vitals;
 use crate::types::{NodeName, PartitionId, SharedSort, Time};
 
@@ -27,6 +28,20 @@ pub(super) struct Counters {
     pub(super) publish_failures: AtomicU64,
     pub(super) sends_handled: AtomicU64,
     pub(super) send_failures: AtomicU64,
+}
+
+impl Counters {
+    /// Counts a turn that has an outcome. The consumer counts those of messages.
+    pub(super) fn count_turn(&self, kind: &TurnKind) {
+        let counter = match kind {
+            TurnKind::Write(_) | TurnKind::Read(..) => &self.calls,
+            TurnKind::Timer(_) => &self.timers_fired,
+            TurnKind::Send(..) => &self.sends_handled,
+            TurnKind::Message(..) => return,
+        };
+
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 /// The state on one node. Unless a field says otherwise, it covers the partitions that the node owns, so the values of

@@ -1,5 +1,5 @@
-//! The partitions of one node, owned or replicated. An owner's change is checked, applied and appended to the
-//! replication log under its partition's lock. Start at `StateStore::commit`.
+//! The partitions of one node, owned or replicated. An owner's change is applied and appended to the replication log
+//! under its partition's lock, and then wakes the tasks for which it has work. Start at `StateStore::commit_turn`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,20 +9,18 @@ use bytes::Bytes;
 use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use super::data::change::{FinishedTurn, PlannedChange};
+use super::commit::{Commit, CommitLimits, encode_change, generated_replies_max_bytes};
+use super::data::change::FinishedTurn;
 use super::data::due::{AttemptQueue, DueKind, Stall};
 use super::data::partition::PartitionState;
-use super::data::rows::{self, MessageId, Row};
+use super::data::rows::{self, Row};
 use super::data::send_limits::reserve_bytes;
-use super::data::sends::SendRow;
 use super::data::snapshot::SnapshotCursor;
 use super::held::HeldPartition;
-use super::turn::Update;
-use crate::service::{BoxError, Grant, ReplicatedChange, ServiceError};
-use crate::types::{Clock, ErrorCode, PartitionCount, PartitionId, Time, Version};
+use super::transition::OpenTurn;
+use crate::service::{BoxError, Grant, ServiceError};
+use crate::types::{Clock, PartitionCount, PartitionId, Time, Version};
 
-/// The replies to generated request IDs may take this fraction (1/n) of the quota, in addition to it.
-const GENERATED_REPLIES_DIVISOR: u64 = 4;
 /// Freeing more keys than this would stall the caller for milliseconds.
 const KEYS_FREED_INLINE_MAX: usize = 10_000;
 /// A node reports a stall for this long after the partition has left, which gives the next owner time to report it.
@@ -44,6 +42,17 @@ pub(super) struct StateSlot {
 impl StateSlot {
     pub(super) fn lock(&self) -> MutexGuard<'_, HeldPartition> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until this node owns the partition, which `own` signals on `wakeup`.
+    pub(super) async fn next_grant(&self, wakeup: &Notify) -> Grant {
+        loop {
+            if let Some(grant) = self.lock().grant.clone().filter(|grant| !grant.is_revoked()) {
+                return grant;
+            }
+
+            wakeup.notified().await;
+        }
     }
 }
 
@@ -146,10 +155,6 @@ impl StateStore {
         self.departed_stalls().iter().map(|(stall, _)| stall).min().cloned()
     }
 
-    fn generated_replies_max_bytes(&self) -> u64 {
-        self.quota_bytes() / GENERATED_REPLIES_DIVISOR
-    }
-
     /// Locks no partition.
     pub(super) fn has_send_reserve(&self) -> bool {
         let used_bytes: u64 = self.slots.iter().map(|slot| slot.excess_send_bytes.load(Ordering::Relaxed)).sum();
@@ -199,144 +204,62 @@ impl StateStore {
     /// Locks the partition, provided that this node still owns it under `grant`.
     pub(super) fn owned(&self, grant: &Grant) -> Result<MutexGuard<'_, HeldPartition>, ServiceError> {
         let held = self.slot(grant.partition).lock();
-        let is_same_grant = held.grant.as_ref().is_some_and(|current| current.token == grant.token);
-
-        if !is_same_grant || grant.is_revoked() {
-            return Err(ServiceError::safe_to_retry("this node no longer owns the partition"));
-        }
+        held.check_owner(grant)?;
 
         Ok(held)
     }
 
     /// Applies a turn and starts its replication. Returns the version that must be committed before the turn's outcome
     /// is shown.
-    ///
-    /// # Errors
-    /// Nothing was changed: ownership has ended, or the change is too large for a message or for the quota.
-    pub(super) fn commit(&self, grant: &Grant, turn: FinishedTurn) -> Result<Version, ServiceError> {
-        self.commit_to(self.owned(grant)?, grant, turn)
-    }
-
-    /// Like `commit`, with the partition from `owned`.
-    pub(super) fn commit_to(
+    pub(super) fn commit_turn(
         &self,
-        mut held: MutexGuard<'_, HeldPartition>,
         grant: &Grant,
-        turn: FinishedTurn,
+        turn: &OpenTurn,
+        change: FinishedTurn,
     ) -> Result<Version, ServiceError> {
-        let large_state = self.newly_large_state(&turn, &held.data);
+        let mut held = self.slot(grant.partition).lock();
+        let limits = CommitLimits {
+            now: self.clock.now(),
+            quota_bytes: self.quota_bytes(),
+            change_max_bytes: self.change_max_bytes,
+            has_send_reserve: &|| self.has_send_reserve(),
+        };
 
-        let change = PlannedChange::of(turn, &held.data, held.next_version(grant));
-        if change.rows.is_empty() {
-            return Ok(held.data.version());
-        }
-
-        let body = self.encode(&change.rows)?;
-        self.check_size("the key's state and timers", change.timed_key_bytes())?;
-        change.check_limits(grant.partition, &held.data, self.quota_bytes(), || self.has_send_reserve())?;
-
-        let excess_bytes = change.excess_bytes(&held.data, self.quota_bytes());
-        self.free_replies(&mut held.data, excess_bytes);
-        change.check_quota(grant.partition, &held.data, self.quota_bytes())?;
-
-        let version = self.append(held, grant, change.rows, body);
-
-        if let Some((key, bytes)) = large_state {
-            let limit_bytes = self.change_max_bytes;
-            tracing::warn!(
-                ?key,
-                bytes,
-                limit_bytes,
-                "a state is near its size limit; trim it, or split it between keys"
-            );
-        }
-
-        Ok(version)
+        let commit = held.commit_turn(grant, turn, change, &limits)?;
+        Ok(self.replicate(held, grant, commit))
     }
 
-    /// The key and the size of its state, if the turn takes that past three quarters of the limit.
-    fn newly_large_state(&self, turn: &FinishedTurn, data: &PartitionState) -> Option<(Arc<str>, usize)> {
-        let Update::Set(state) = &turn.effects.state else { return None };
-        let is_large = |state: &str| state.len() > self.change_max_bytes / 4 * 3;
-
-        let has_passed = is_large(state) && !data.entry(&turn.key).state.as_deref().is_some_and(is_large);
-        has_passed.then(|| (Arc::clone(&turn.key), state.len()))
-    }
-
-    fn free_replies(&self, data: &mut PartitionState, excess_bytes: u64) {
-        if excess_bytes > 0 {
-            data.replies.free(excess_bytes, self.clock.now());
-        }
-    }
-
-    /// Deletes messages that a stream has stored.
-    pub(super) fn remove_messages(&self, grant: &Grant, ids: &[MessageId]) -> Result<(), ServiceError> {
-        let rows: Vec<Row> = ids.iter().map(|id| Row::Message { id: *id, message: None }).collect();
-        self.commit_rows(grant, rows).map(drop)
-    }
-
-    /// Like `commit`, for rows that need no room in the quota.
+    /// Like `commit_turn`, for rows that need no room in the quota.
     pub(super) fn commit_rows(&self, grant: &Grant, rows: Vec<Row>) -> Result<Version, ServiceError> {
-        let body = self.encode(&rows)?;
+        let body = encode_change(&rows, self.change_max_bytes)?;
+        let mut held = self.owned(grant)?;
 
-        Ok(self.append(self.owned(grant)?, grant, rows, body))
+        let commit = held.append(grant, rows, body, self.clock.now(), self.quota_bytes());
+        Ok(self.replicate(held, grant, commit))
     }
 
     /// Like `commit_rows`, with the partition from `owned`. The rows of a delivery can be a few bytes larger than those
     /// of its turn, so the caller is responsible for their size.
     pub(super) fn commit_rows_to(
         &self,
-        held: MutexGuard<'_, HeldPartition>,
+        mut held: MutexGuard<'_, HeldPartition>,
         grant: &Grant,
         rows: Vec<Row>,
     ) -> Result<Version, ServiceError> {
         let body = rows::encode(&rows).map_err(ServiceError::internal)?;
 
-        Ok(self.append(held, grant, rows, body))
+        let commit = held.append(grant, rows, body, self.clock.now(), self.quota_bytes());
+        Ok(self.replicate(held, grant, commit))
     }
 
-    fn encode(&self, change: &[Row]) -> Result<Bytes, ServiceError> {
-        let body = rows::encode(change).map_err(ServiceError::internal)?;
-        self.check_size("the turn's state, reply, sends and messages", body.len())?;
-
-        Ok(body)
-    }
-
-    /// Fails unless `parts` of this size fit in one change.
-    pub(super) fn check_size(&self, parts: &str, bytes: usize) -> Result<(), ServiceError> {
-        let limit = self.change_max_bytes;
-        if bytes <= limit {
-            return Ok(());
-        }
-
-        let message =
-            format!("nothing was changed: {parts} have {bytes} bytes together, over the limit of {limit} bytes");
-        Err(ServiceError::new(ErrorCode::TooLarge, message))
-    }
-
-    /// Also wakes the tasks for which the change has work.
-    fn append(&self, mut held: MutexGuard<'_, HeldPartition>, grant: &Grant, change: Vec<Row>, body: Bytes) -> Version {
-        let mut has_messages = false;
-        let mut has_sends = false;
-
-        for row in &change {
-            match row {
-                Row::Message { message: Some(_), .. } => has_messages = true,
-                Row::Send(SendRow::Outgoing { target, .. }) => has_sends |= held.new_targets.insert(*target),
-                Row::State { key, .. } | Row::Timer { key, .. } | Row::NamedTimer { key, .. } => {
-                    held.wake_watchers_of(key)
-                }
-                _ => {}
-            }
-        }
-
-        let version = held.next_version(grant);
-        let made = self.clock.now();
-        held.data.apply(change, version, made, self.generated_replies_max_bytes());
-        self.record_send_usage(self.slot(grant.partition), &held.data);
+    /// Appends the change to the log before the partition is unlocked, so that the log has the order of the versions.
+    fn replicate(&self, mut held: MutexGuard<'_, HeldPartition>, grant: &Grant, commit: Commit) -> Version {
+        let Some(change) = commit.change else { return commit.version };
+        let slot = self.slot(grant.partition);
+        self.record_send_usage(slot, &held.data);
 
         if let Some(log) = grant.log() {
-            log.append(ReplicatedChange { version, made, body });
+            log.append(change);
         }
 
         let due_times = DueKind::ALL.map(|kind| held.data.due(kind).next_attempt_at(AttemptQueue::FirstAttempts));
@@ -346,15 +269,25 @@ impl StateStore {
             time.into_iter().for_each(|time| alarm.bring_forward(time));
         }
 
-        if has_messages {
-            self.slot(grant.partition).has_messages.notify_one();
+        if commit.has_messages {
+            slot.has_messages.notify_one();
         }
 
-        if has_sends {
-            self.slot(grant.partition).has_sends.notify_one();
+        if commit.has_sends {
+            slot.has_sends.notify_one();
         }
 
-        version
+        if let Some((key, bytes)) = commit.large_state {
+            let limit_bytes = self.change_max_bytes;
+            tracing::warn!(
+                ?key,
+                bytes,
+                limit_bytes,
+                "a state is near its size limit; trim it, or split it between keys"
+            );
+        }
+
+        commit.version
     }
 
     /// Applies another node's change, or with the default `version` a chunk of its snapshot.
@@ -367,11 +300,11 @@ impl StateStore {
     ) -> Result<(), BoxError> {
         let decoded = rows::decode(body)?;
         let data = &mut self.slot(partition).lock().data;
-        data.apply(decoded, version, encoded_at, self.generated_replies_max_bytes());
+        data.apply(decoded, version, encoded_at, generated_replies_max_bytes(self.quota_bytes()));
 
         // The owner does not replicate the replies that it drops.
         let excess_bytes = data.usage().total_bytes().saturating_sub(self.quota_bytes());
-        self.free_replies(data, excess_bytes);
+        data.free_replies(excess_bytes, self.clock.now());
 
         Ok(())
     }
@@ -383,7 +316,12 @@ impl StateStore {
         let mut data = PartitionState::default();
 
         for chunk in chunks {
-            data.apply(rows::decode(&chunk)?, Version::default(), encoded_at, self.generated_replies_max_bytes());
+            data.apply(
+                rows::decode(&chunk)?,
+                Version::default(),
+                encoded_at,
+                generated_replies_max_bytes(self.quota_bytes()),
+            );
             tokio::task::yield_now().await;
         }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::data::change::check_timer_count;
 use super::data::send_limits::SENDS_PER_TURN_MAX;
 use super::data::timers::{TIMER_DELAY_MAX, check_timer_name};
-use super::handler::RawHandler;
+use super::handler::{RawHandler, TurnEvent};
 use super::subjects::PublishRules;
 use super::turn::{RequestedSend, TurnEffects, Update};
 use crate::service::ServiceError;
@@ -21,6 +21,15 @@ pub(super) fn parse_key(key: &[u8]) -> Result<Arc<str>, ServiceError> {
     }
 
     str::from_utf8(key).map(Arc::from).map_err(|_| invalid())
+}
+
+/// Fails unless the handler has the operation of a call or send.
+pub(super) fn check_event(event: &TurnEvent, handler: &dyn RawHandler) -> Result<(), ServiceError> {
+    match event {
+        TurnEvent::Call(request, _) => handler.check_operation(&request.operation),
+        TurnEvent::Send(send, _) => check_send_operation(&send.operation, handler).map_err(ServiceError::internal),
+        TurnEvent::Timer(_) | TurnEvent::Message(_) => Ok(()),
+    }
 }
 
 pub(super) fn check_effects(
@@ -56,7 +65,7 @@ fn check_send(RequestedSend { key, operation, .. }: &RequestedSend, handler: &dy
     check_send_operation(operation, handler).map_err(|reason| format!("cannot send to key '{key:.64}': {reason}"))
 }
 
-pub(super) fn check_send_operation(operation: &str, handler: &dyn RawHandler) -> Result<(), String> {
+fn check_send_operation(operation: &str, handler: &dyn RawHandler) -> Result<(), String> {
     if handler.is_internal(operation) {
         return Ok(());
     }

@@ -4,6 +4,7 @@
 //! key or a URL.
 
 mod admission;
+mod attempts;
 mod capability;
 mod compact;
 mod compat;
@@ -29,6 +30,7 @@ mod timeout;
 mod version;
 
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
+pub(crate) use attempts::AttemptRecord;
 pub use capability::Capability;
 pub(crate) use capability::SENDS;
 pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};

@@ -52,7 +52,12 @@ impl SidecarRole {
         reject_cache_ring(&nats, &config.platform).await?;
 
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
-        let worker = Worker::new(sidecar.worker.clone(), sidecar.worker_timeout, sidecar.consume.is_some());
+        let worker = Worker::new(
+            sidecar.worker.clone(),
+            sidecar.calls.max_calls,
+            sidecar.worker_timeout,
+            sidecar.consume.is_some(),
+        );
         let passthrough = sidecar.passthrough.clone();
         let service =
             Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, passthrough, body_max_bytes));
@@ -76,7 +81,7 @@ impl SidecarRole {
             None => node.start(service).await?,
         };
 
-        supervisor.service.set_ring(&ring);
+        supervisor.service.worker.link.set_ring(&ring);
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
         Ok(Self { ring, supervisor, metrics, body_max_bytes })

@@ -78,7 +78,7 @@ impl StatefulRole {
             None => state.start(worker.clone(), node).await?,
         };
 
-        worker.set_ring(&ring);
+        worker.link.set_ring(&ring);
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
 

@@ -28,7 +28,7 @@ use crate::node::Ring;
 use crate::rpc::Rejection;
 use crate::service::{Service, ServiceError};
 use crate::sidecar::Passthrough;
-use crate::state::{self, FULL_REPLIES, FullReply, StateClient, StateService};
+use crate::state::{self, FULL_REPLIES, FullReply, InternalOperation, StateClient, StateService};
 use crate::types::{AdmissionBudget, ErrorCode, RequestId, RingName};
 
 pub(in crate::http) const STATE_PREFIX: &str = "/v1/state/";
@@ -232,7 +232,8 @@ pub(in crate::http) async fn set(
     reject_encoded(&headers)?;
 
     let json = str::from_utf8(&body.bytes).map_err(|_| ApiError::bad_request("the state must be JSON in UTF-8"))?;
-    let client = state.client.with_request_id(callers_request_id(&uri, &headers, "$set", key.as_bytes())?);
+    let request_id = callers_request_id(&uri, &headers, InternalOperation::Set.name(), key.as_bytes())?;
+    let client = state.client.with_request_id(request_id);
     client.set(&key, json).await.map_err(ServiceError::from)?;
 
     Ok(StatusCode::NO_CONTENT)
@@ -249,7 +250,8 @@ pub(in crate::http) async fn delete(
     principal.require_key(key.as_bytes())?;
     reject_conditions(&headers)?;
 
-    let client = state.client.with_request_id(callers_request_id(&uri, &headers, "$delete", key.as_bytes())?);
+    let request_id = callers_request_id(&uri, &headers, InternalOperation::Delete.name(), key.as_bytes())?;
+    let client = state.client.with_request_id(request_id);
     let was_deleted = match bool_parameter(uri.query().unwrap_or_default(), "purge")? {
         true => client.purge(&key).await,
         false => client.delete(&key).await,

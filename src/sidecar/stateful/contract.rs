@@ -83,12 +83,7 @@ impl OfferedOperations {
 /// The path and the body of the request for a turn. `header_names` are the caller's headers that the worker may get.
 pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Result<(String, Bytes), serde_json::Error> {
     let state = input.state.as_deref().unwrap_or("null");
-    let payload = match &input.event {
-        TurnEvent::Call(request, _) => &request.payload[..],
-        TurnEvent::Message(message) => &message.payload[..],
-        TurnEvent::Send(send, _) => &send.body[..],
-        TurnEvent::Timer(_) => &[],
-    };
+    let payload = input.payload();
 
     let mut json = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + input.key.len() + state.len() + payload.len());
     json.push(b'{');

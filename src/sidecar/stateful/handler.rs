@@ -5,38 +5,32 @@
 
 mod batches;
 
-use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
-use hyper::{Method, Request, Response, StatusCode};
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{sleep, timeout};
+use hyper::{Request, Response, StatusCode};
+use tokio::time::timeout;
 
 use super::background_window::BackgroundWindow;
 use super::contract::{Nulls, OfferedOperations, TurnResult, encode_request};
-use super::disconnects::{BrokenRequest, COINCIDENCE_TIME, RecentDisconnects};
 use super::response::TurnExchange;
 use crate::consumer::{Batcher, StreamOptions};
-use crate::node::{Ring, WeakRing};
-use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::sidecar::contract::WorkerUrl;
 use crate::sidecar::json::declared_batch_size;
-use crate::sidecar::pool::{ConnectionPool, ExchangeErrorKind, Reuse};
+use crate::sidecar::link::{FailedProbe, SURVIVAL_CHECK_TIMEOUT, Survival, WorkerLink};
+use crate::sidecar::pool::{ExchangeError, ExchangeErrorKind};
 use crate::sidecar::response::failure_of;
-use crate::sidecar::suspects::{CrashSuspects, Evidence, Trial, Work, isolation_error};
-use crate::sidecar::worker::{
-    PROBE_RESPONSE_MAX_BYTES, ProbeError, WorkerInstance, intern, is_server_at_its_limit, not_executed,
-};
+use crate::sidecar::suspects::{Evidence, Trial, Work, isolation_error};
+use crate::sidecar::worker::{ProbeError, WorkerInstance, intern, not_executed};
 use crate::sidecar::{CallLimits, Passthrough};
 use crate::state::{FULL_REPLIES, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
-use crate::types::{BootClock, Clock, ErrorCode, Time, lazy_timeout};
+use crate::types::{BootClock, Clock, ErrorCode};
 
 const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 /// Twice the limit for a change, because escaping and base64 make a response larger than what it commits.
@@ -47,60 +41,36 @@ const TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 /// A turn waits this long for its isolation. The ring then repeats it, without delaying a handoff.
 const ISOLATION_WAIT: Duration = Duration::from_millis(100);
-/// After a failed request, a health check that takes longer may have waited for a new process.
-const SURVIVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Why the worker has broken a connection.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DisconnectCause {
-    /// The worker and its other requests are unharmed.
-    OwnRequest,
-    WorkerDown,
-    /// One of the worker's processes may have died.
-    Unclear,
-}
 
 /// The operations of the last valid health response.
 #[derive(Default)]
 struct KnownOperations {
-    all: Vec<&'static str>,
-    reads: Vec<&'static str>,
-    internal: Vec<String>,
-    nulls: Nulls,
+    offered: OfferedOperations,
+    /// The same as its `operations`.
+    names: Vec<&'static str>,
 }
 
 /// The outcome of a health check.
 pub(super) enum WorkerHealth {
+    /// Or only busy: the check timed out or was shed, but the worker is responding to other requests.
     Healthy,
-    /// The check timed out or was shed, but the worker is responding to other requests.
-    Busy,
     /// The worker accepts connections, but has responded to nothing.
-    Silent,
+    Silent(ProbeError),
     Failed(ProbeError),
 }
 
 pub(crate) struct StatefulWorker {
-    url: WorkerUrl,
-    pool: ConnectionPool,
+    /// Its instance lasts until the worker is restarted or counts as down.
+    pub(crate) link: WorkerLink,
     pub(super) limits: CallLimits,
     passthrough: Passthrough,
     /// `None` unless the node consumes a stream.
     batcher: Option<Batcher>,
     has_dead_letter: bool,
-    permits: Semaphore,
     operations: RwLock<KnownOperations>,
     /// The pool's count of connections when the last successful health check began.
     checked_connections: AtomicU64,
-    /// Whether a turn has had a response since the last health check.
-    has_responded: AtomicBool,
-    /// Whether the last health check timed out.
-    is_behind: AtomicBool,
     background_window: BackgroundWindow,
-    suspects: Arc<CrashSuspects>,
-    disconnects: Mutex<RecentDisconnects>,
-    /// Lasts until the worker is restarted or counts as down.
-    instance: Mutex<Arc<WorkerInstance>>,
-    ring: OnceLock<WeakRing>,
     /// Why the worker counts as down.
     failure: Mutex<Option<String>>,
 }
@@ -113,30 +83,16 @@ impl StatefulWorker {
         stream: Option<&mut StreamOptions>,
     ) -> Self {
         Self {
-            pool: ConnectionPool::new(url.parsed.clone()),
-            url,
+            link: WorkerLink::new(url, limits.max_calls),
             limits,
             passthrough,
             has_dead_letter: stream.as_ref().is_some_and(|stream| stream.dead_letter.is_some()),
             batcher: stream.map(Batcher::attach_to),
             checked_connections: AtomicU64::new(0),
-            permits: Semaphore::new(limits.max_calls),
             operations: RwLock::default(),
-            has_responded: AtomicBool::new(false),
-            is_behind: AtomicBool::new(false),
             background_window: BackgroundWindow::default(),
-            suspects: Arc::default(),
-            disconnects: Mutex::default(),
-            instance: Mutex::default(),
-            ring: OnceLock::new(),
             failure: Mutex::default(),
         }
-    }
-
-    /// Lets the worker see what the other members announce, and exchange crash counts with them.
-    pub(crate) fn set_ring(&self, ring: &Ring) {
-        self.ring.get_or_init(|| ring.downgrade());
-        Arc::clone(&self.suspects).share_with(ring);
     }
 
     fn known_operations(&self) -> RwLockReadGuard<'_, KnownOperations> {
@@ -147,18 +103,11 @@ impl StatefulWorker {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn instance(&self) -> MutexGuard<'_, Arc<WorkerInstance>> {
-        self.instance.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn disconnects(&self) -> MutexGuard<'_, RecentDisconnects> {
-        self.disconnects.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records that the worker has failed. The turns that it has left unanswered may be the cause.
+    /// Records that the worker has failed. That ends its running turns. They, and those that it has left
+    /// unanswered, may be the cause.
     pub(super) fn end_instance(&self, reason: &str) {
-        std::mem::take(&mut *self.instance()).fail(reason);
-        self.suspects.blame_unanswered();
+        self.link.replace_instance(WorkerInstance::default()).fail(reason);
+        self.link.suspects.blame_unanswered();
     }
 
     /// Marks the worker as down, or with `None` as up. Returns whether it was down before.
@@ -170,86 +119,48 @@ impl StatefulWorker {
         std::mem::replace(&mut *self.failure(), reason).is_some()
     }
 
-    pub(super) fn has_running_turns(&self) -> bool {
-        self.permits.available_permits() < self.limits.max_calls
-    }
-
     /// Sends `GET /health`, and adopts the operations in its response.
     pub(super) async fn check_health(&self, limit: Duration) -> WorkerHealth {
         let started_at = BootClock.now();
-        let connections = self.pool.connections_opened();
-        let response = timeout(limit, self.get_health()).await.ok();
-        let has_responded = self.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
+        let connections = self.link.pool.connections_opened();
+        let (response, has_responded) = self.link.check_health(limit).await;
 
-        let is_shed = matches!(&response, Some(Ok(response)) if is_server_at_its_limit(response));
-        let is_congested = is_shed || BootClock.now().since(started_at) >= QUEUE_DELAY_MAX;
+        let is_congested = self.link.is_busy() || BootClock.now().since(started_at) >= QUEUE_DELAY_MAX;
         self.background_window.adjust(is_congested);
-        self.is_behind.store(response.is_none(), Ordering::Relaxed);
-        self.instance().set_silent(response.is_none() && !has_responded);
 
-        // In a server with few threads, the check waits behind the other requests, or is shed like them.
-        if has_responded && (is_shed || response.is_none()) {
-            return WorkerHealth::Busy;
-        }
+        let has_timed_out = matches!(response, Err(FailedProbe { is_busy: true, status: None, .. }));
 
-        let Some(response) = response else { return WorkerHealth::Silent };
-        match response.and_then(|response| self.read_health(&response)) {
-            Ok(offered) => {
-                self.adopt(offered, connections);
-                self.pool.close_abandoned();
-                WorkerHealth::Healthy
-            }
+        match self.adopt(response, connections) {
+            Ok(_) => WorkerHealth::Healthy,
+            Err(_) if self.link.is_busy() && has_responded => WorkerHealth::Healthy,
+            Err(error) if has_timed_out => WorkerHealth::Silent(error),
             Err(error) => WorkerHealth::Failed(error),
         }
     }
 
-    async fn get_health(&self) -> Result<Response<Bytes>, ProbeError> {
-        let request = self.url.request(Method::GET, "/health").body(Full::default());
-        let request = request.map_err(|error| ProbeError::Misconfigured(self.describe_check(&error.to_string())))?;
+    /// Adopts the operations of a health check that began at this count of connections. Returns the meaning of nulls.
+    fn adopt(&self, response: Result<Response<Bytes>, FailedProbe>, connections: u64) -> Result<Nulls, ProbeError> {
+        let misconfigured = |reason: &str| ProbeError::Misconfigured(self.link.describe_check(reason));
 
-        let response = self.pool.exchange(request, PROBE_RESPONSE_MAX_BYTES).await;
-        response.map_err(|error| ProbeError::Down(self.describe_check(&error.reason)))
-    }
-
-    fn read_health(&self, response: &Response<Bytes>) -> Result<OfferedOperations, ProbeError> {
-        let misconfigured = |reason: &str| ProbeError::Misconfigured(self.describe_check(reason));
-
-        match response.status() {
-            status if status.is_success() => {
-                let offered = OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))?;
-                if self.batcher.is_some() {
-                    declared_batch_size(&offered.batch).map_err(|reason| misconfigured(&reason))?;
-                }
-
-                Ok(offered)
+        let response = response.map_err(|failed| match failed.status {
+            Some(StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) => {
+                misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#)
             }
-            StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
-                Err(misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#))
-            }
-            _ => Err(ProbeError::Down(self.describe_check(&failure_of(response).message))),
-        }
-    }
+            _ => ProbeError::Down(self.link.describe_check(&failed.reason)),
+        })?;
 
-    pub(super) fn describe_check(&self, reason: &str) -> String {
-        format!("GET {}/health: {reason}", self.url)
-    }
-
-    fn adopt(&self, offered: OfferedOperations, connections: u64) {
+        let offered = OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))?;
         if let Some(batcher) = &self.batcher {
-            batcher.declare(declared_batch_size(&offered.batch).unwrap_or_default());
+            batcher.declare(declared_batch_size(&offered.batch).map_err(|reason| misconfigured(&reason))?);
         }
 
-        let known = self.known_operations();
-        let has_same_lists =
-            known.all == offered.operations && known.reads == offered.reads && known.internal == offered.internal;
-        let is_known = has_same_lists && known.nulls == offered.nulls;
-        drop(known);
-
-        if !is_known {
+        let nulls = offered.nulls;
+        if self.known_operations().offered != offered {
             self.replace_operations(offered);
         }
 
         self.checked_connections.store(connections, Ordering::Release);
+        Ok(nulls)
     }
 
     fn replace_operations(&self, offered: OfferedOperations) {
@@ -262,33 +173,22 @@ impl StatefulWorker {
             );
         }
 
-        let all = offered.operations.into_iter().map(intern).collect();
-        let reads = offered.reads.into_iter().map(intern).collect();
-
-        let known = KnownOperations { all, reads, internal: offered.internal, nulls: offered.nulls };
-
-        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = known;
+        let names = offered.operations.iter().cloned().map(intern).collect();
+        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = KnownOperations { offered, names };
     }
 
     async fn admit(&self, input: &TurnInput) -> Result<Trial<'_>, TurnError> {
-        let trial = self.suspects.admit(self.work_of(input), ISOLATION_WAIT).await.map_err(TurnError::Withheld)?;
+        let trial = self.link.suspects.admit(self.work_of(input), ISOLATION_WAIT).await.map_err(TurnError::Withheld)?;
         let trial = trial.ok_or_else(|| TurnError::NotStarted(isolation_error()))?;
         self.check_ready(input)?;
 
         // A worker that has just failed, or its proxy, can still accept connections.
         let follows_failure = trial.is_suspect() || (input.attempt > 1 && is_repeatable_call(input));
-        if follows_failure && Box::pin(self.is_healthy_now()).await == Some(false) {
+        if follows_failure && Box::pin(self.fails_health_check()).await {
             return Err(TurnError::NotStarted(not_executed("the worker is down: its health check fails")));
         }
 
         Ok(trial)
-    }
-
-    fn record_response(&self, status: StatusCode) {
-        // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
-        if !matches!(status.as_u16(), 429 | 502..=504) {
-            self.has_responded.store(true, Ordering::Relaxed);
-        }
     }
 
     /// Waits for up to `patience` while the worker is busy.
@@ -296,14 +196,12 @@ impl StatefulWorker {
         let trial = self.admit(input).await?;
 
         let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
-        let permit = self.acquire_permit(patience).await?;
-        let response = self.send(input, trial, &path, &body).await?;
-        drop(permit);
+        let response = self.send_turn(input, trial, &path, &body, patience).await?;
 
         // A worker that is starting or stopping responds with 503, and its proxy with 502.
         if matches!(response.status().as_u16(), 502 | 503)
             && is_repeatable_call(input)
-            && Box::pin(self.is_healthy_now()).await == Some(false)
+            && Box::pin(self.fails_health_check()).await
         {
             return Err(TurnError::Interrupted(not_executed(&failure_of(&response).message)));
         }
@@ -334,23 +232,10 @@ impl StatefulWorker {
             });
         }
 
-        if !self.is_behind.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-
         // A worker that responds to nothing is about to be restarted.
-        self.pool.check_backlog().map_err(|overload| match self.instance().is_silent() {
+        self.link.check_backlog().map_err(|overload| match self.link.instance().is_silent() {
             true => TurnError::NotStarted(not_executed("the worker has stopped responding")),
             false => TurnError::Withheld(overload),
-        })
-    }
-
-    async fn acquire_permit(&self, patience: Duration) -> Result<SemaphorePermit<'_>, ServiceError> {
-        let permit = lazy_timeout(patience, pin!(self.permits.acquire())).await;
-
-        permit.and_then(Result::ok).ok_or_else(|| {
-            let message = format!("the worker is busy with {} calls; retry later", self.limits.max_calls);
-            ServiceError::not_executed(ErrorCode::Overloaded, message)
         })
     }
 
@@ -361,8 +246,8 @@ impl StatefulWorker {
         }
 
         // The worker may just have been replaced by one whose nulls must be ignored, or that has a new operation.
-        let is_checked = self.checked_connections.load(Ordering::Acquire) == self.pool.connections_opened();
-        let nulls = self.known_operations().nulls;
+        let is_checked = self.checked_connections.load(Ordering::Acquire) == self.link.pool.connections_opened();
+        let nulls = self.known_operations().offered.nulls;
         let mut result = exchange.result(nulls);
 
         let depends_on_health = |result: &TurnResult| deletes_by_null(result, input) || self.sends_unlisted(result);
@@ -384,18 +269,13 @@ impl StatefulWorker {
 
     /// Adopts the worker's current operations, and returns the meaning of its nulls.
     async fn refresh_operations(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
-        let connections = self.pool.connections_opened();
-        let offered = self.get_health().await.and_then(|response| self.read_health(&response));
+        let connections = self.link.pool.connections_opened();
+        let response = self.link.probe(self.limits.timeout).await;
 
-        let offered = offered.map_err(|error| {
+        self.adopt(response, connections).map_err(|error| {
             let error = not_executed(&error.to_string());
             if is_repeatable_call(input) { TurnError::Interrupted(error) } else { TurnError::Failed(error) }
-        })?;
-
-        let nulls = offered.nulls;
-        self.adopt(offered, connections);
-
-        Ok(nulls)
+        })
     }
 
     /// `None` if the reply is only a body. An owner of release 0.4 would replay a full reply as if it were one.
@@ -404,113 +284,92 @@ impl StatefulWorker {
             return None;
         }
 
-        let ring = self.ring.get().and_then(WeakRing::upgrade);
-        let has_older_member = ring.is_some_and(|ring| ring.any_member_lacks(FULL_REPLIES));
+        let has_older_member = self.link.ring().is_some_and(|ring| ring.any_member_lacks(FULL_REPLIES));
 
         (!has_older_member).then_some(&self.passthrough)
     }
 
     /// Exchanges the turn for a response of any status, and records whether the worker has survived it.
-    async fn send(
+    async fn send_turn(
         &self,
         input: &TurnInput,
         mut trial: Trial<'_>,
         path: &str,
         body: &Bytes,
+        patience: Duration,
     ) -> Result<Response<Bytes>, TurnError> {
-        let mut reuse = if trial.is_suspect() { Reuse::Never } else { Reuse::Allowed };
+        let request = self.request(path, body)?;
+        let _permit = self.link.acquire_permit(patience).await?;
+        self.check_ready(input)?;
 
-        loop {
-            self.check_ready(input)?;
+        let instance = self.link.instance();
+        trial.send_to(Arc::clone(&instance));
 
-            let request = self.request(path, body)?;
-            let instance = Arc::clone(&self.instance());
-            let sent_at = trial.send_to(Arc::clone(&instance));
-
-            let error = match self.pool.exchange_work(request, RESPONSE_MAX_BYTES, reuse).await {
-                Ok(response) => {
-                    trial.end(Evidence::Survived);
-                    self.record_response(response.status());
-                    return Ok(response);
-                }
-                Err(error) if error.kind == ExchangeErrorKind::NotSent => {
-                    trial.end(Evidence::None);
-                    return Err(TurnError::NotStarted(not_executed(&error.reason)));
-                }
-                Err(error) if error.kind == ExchangeErrorKind::TooLarge => {
-                    trial.end(Evidence::Survived);
-                    let message = format!("nothing was changed: {}", error.reason);
-                    return Err(ServiceError::new(ErrorCode::TooLarge, message).into());
-                }
-                Err(error) => error,
-            };
-
-            let cause = Box::pin(self.find_disconnect_cause(&instance, sent_at)).await;
-
-            // An earlier request on the connection may have broken it.
-            if error.kind == ExchangeErrorKind::BrokenAfterReuse && cause != DisconnectCause::WorkerDown {
-                reuse = Reuse::Never;
-                continue;
+        match self.link.exchange_repeatable(&instance, request, RESPONSE_MAX_BYTES, Some(&mut trial)).await {
+            Ok(response) => {
+                trial.end(Evidence::Survived);
+                Ok(response)
             }
-
-            tracing::warn!(key = ?input.key, path, reason = error.reason, "the worker failed during a turn");
-            return Err(end_broken_turn(input, trial, cause, &error.reason));
+            Err(error) => {
+                let (evidence, error) = self.judge_failure(input, &trial, &error);
+                trial.end(evidence);
+                Err(error)
+            }
         }
     }
 
-    async fn find_disconnect_cause(&self, instance: &WorkerInstance, sent_at: Time) -> DisconnectCause {
-        let request = BrokenRequest { sent_at, broken_at: BootClock.now() };
-        self.disconnects().record(request);
-        sleep(COINCIDENCE_TIME).await;
+    fn judge_failure(&self, input: &TurnInput, trial: &Trial<'_>, error: &ExchangeError) -> (Evidence, TurnError) {
+        let ExchangeError { reason, kind } = error;
 
-        let is_healthy = self.is_healthy_now().await;
-
-        if is_healthy == Some(false) || instance.failure().is_some() {
-            DisconnectCause::WorkerDown
-        } else if is_healthy == Some(true) && self.disconnects().is_only_victim(request) {
-            DisconnectCause::OwnRequest
-        } else {
-            DisconnectCause::Unclear
+        match kind {
+            ExchangeErrorKind::NotSent => (Evidence::None, TurnError::NotStarted(not_executed(reason))),
+            ExchangeErrorKind::TooLarge => {
+                let error = ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {reason}"));
+                (Evidence::Survived, TurnError::Failed(error))
+            }
+            // As after a timeout, the ring does not repeat a call beside a handler that may still be running.
+            ExchangeErrorKind::Abandoned if self.failure().is_some() => {
+                (Evidence::Unanswered, TurnError::Failed(not_executed(reason)))
+            }
+            _ => {
+                tracing::warn!(key = ?input.key, reason, "the worker failed during a turn");
+                judge_broken_turn(input, trial, *kind == ExchangeErrorKind::BadResponse, reason)
+            }
         }
     }
 
-    /// `None` if the worker is slow to respond.
-    async fn is_healthy_now(&self) -> Option<bool> {
-        let response = timeout(SURVIVAL_CHECK_TIMEOUT, self.get_health()).await.ok()?;
+    /// False if the worker is only slow to respond.
+    async fn fails_health_check(&self) -> bool {
+        let survival = self.link.check_survival(&self.link.instance(), SURVIVAL_CHECK_TIMEOUT).await;
 
-        Some(response.is_ok_and(|response| !response.status().is_server_error()))
+        matches!(survival, Survival::Unhealthy | Survival::Gone)
     }
 
     fn request(&self, path: &str, body: &Bytes) -> Result<Request<Full<Bytes>>, ServiceError> {
-        let mut request = self.url.request(Method::POST, path);
-        request = request.header(CONTENT_TYPE, JSON_TYPE).header(CONTENT_LENGTH, body.len());
-
-        if let Some(trace) = current_trace() {
-            request = request.header(TRACE_HEADER, trace);
-        }
+        let request = self.link.post(path).header(CONTENT_TYPE, JSON_TYPE).header(CONTENT_LENGTH, body.len());
 
         request.body(Full::new(body.clone())).map_err(ServiceError::internal)
     }
 }
 
-fn end_broken_turn(input: &TurnInput, trial: Trial<'_>, cause: DisconnectCause, reason: &str) -> TurnError {
-    // An isolated suspect has harmed no other request only because there was none.
-    if cause == DisconnectCause::OwnRequest && !trial.is_isolated() {
-        // The consumer limits the attempts of a message, as after a 500.
-        let is_message = matches!(input.event, TurnEvent::Message(_));
-        trial.end(if is_message { Evidence::None } else { Evidence::FailedAlone });
+/// While the worker stays healthy, a broken connection counts as a crash only for work that has a victim.
+fn judge_broken_turn(input: &TurnInput, trial: &Trial<'_>, is_healthy: bool, reason: &str) -> (Evidence, TurnError) {
+    let is_message = matches!(input.event, TurnEvent::Message(_));
+    let broke_alone = is_healthy && trial.broke_alone();
+    let is_harmless = is_healthy && !trial.has_victim();
 
-        return own_failure(input, reason);
+    if is_harmless && (broke_alone || trial.is_isolated()) {
+        return (Evidence::FailedAlone, own_failure(input, reason));
     }
 
     // The usual cause is a deploy. After a crash, all calls are repeated together, which says nothing new.
-    if is_repeatable_call(input) && input.attempt == 1 && !trial.is_suspect() {
-        trial.end(Evidence::None);
-        return TurnError::Interrupted(not_executed(reason));
+    if !broke_alone && is_repeatable_call(input) && input.attempt == 1 && !trial.is_suspect() {
+        return (Evidence::None, TurnError::Interrupted(not_executed(reason)));
     }
 
-    trial.end(Evidence::Crashed);
-    TurnError::Failed(not_executed(reason))
+    // Only isolation can show whether the failure of a message should count towards its dead letter.
+    let evidence = if is_harmless && !is_message { Evidence::None } else { Evidence::Crashed };
+    (evidence, TurnError::Failed(not_executed(reason)))
 }
 
 /// Without a request ID, a call that ran again would have another turn ID.
@@ -562,11 +421,11 @@ impl RawHandler for StatefulWorker {
     }
 
     fn operations(&self) -> Vec<&'static str> {
-        self.known_operations().all.clone()
+        self.known_operations().names.clone()
     }
 
     fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
-        let offered = &self.known_operations().all;
+        let offered = &self.known_operations().names;
         if offered.contains(&operation) {
             return Ok(());
         }
@@ -575,11 +434,11 @@ impl RawHandler for StatefulWorker {
     }
 
     fn is_internal(&self, operation: &str) -> bool {
-        self.known_operations().internal.iter().any(|name| name == operation)
+        self.known_operations().offered.internal.iter().any(|name| name == operation)
     }
 
     fn is_read(&self, operation: &str) -> bool {
-        self.known_operations().reads.contains(&operation)
+        self.known_operations().offered.reads.iter().any(|name| name == operation)
     }
 
     fn unable_to_serve(&self) -> Option<String> {
@@ -587,7 +446,7 @@ impl RawHandler for StatefulWorker {
     }
 
     fn on_repair(&self, key: &str) {
-        self.suspects.end_holds(key);
+        self.link.suspects.end_holds(key);
     }
 
     fn background_concurrency(&self) -> usize {

@@ -3,11 +3,10 @@
 //!
 //! `contract` encodes a turn as a request, and decodes its result. `handler` sends those, `response` classifies the
 //! worker's responses, and `supervisor` checks the worker's health and restarts it. `background_window` keeps a burst
-//! of timers or sends from filling the worker's queue, and `disconnects` tells a handler's panic from a crash.
+//! of timers or sends from filling the worker's queue.
 
 mod background_window;
 mod contract;
-mod disconnects;
 mod handler;
 mod response;
 mod supervisor;

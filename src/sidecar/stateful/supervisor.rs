@@ -10,12 +10,10 @@ use tokio::time::sleep;
 
 use super::handler::{StatefulWorker, WorkerHealth};
 use crate::sidecar::process::WorkerProcess;
-use crate::sidecar::supervisor::exited;
+use crate::sidecar::supervisor::{STARTUP_PROBE_INTERVAL, exited, start_worker};
 use crate::sidecar::worker::{PROBE_INTERVAL, ProbeError};
 use crate::types::{BootClock, Clock, Time};
 
-/// Short, because calls are waiting for a worker that starts.
-const STARTUP_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before a restart doubles up to this. A worker that has run for this long is restarted at once.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -43,31 +41,14 @@ impl StatefulSupervisor {
 
     /// Starts the worker, if that is this sidecar's job, and waits until it is healthy.
     pub(crate) async fn start(&mut self) -> Result<(), ProbeError> {
-        if let Some(process) = &mut self.process {
-            process.start().await.map_err(ProbeError::Misconfigured)?;
-        }
-
-        let deadline = BootClock.now() + self.start_timeout;
-        loop {
-            let health = tokio::select! {
-                health = self.worker.check_health(self.worker_timeout / 2) => health,
-                reason = exited(&mut self.process) => return Err(ProbeError::Down(reason)),
-            };
-
-            let error = match health {
-                WorkerHealth::Healthy => return Ok(()),
-                WorkerHealth::Failed(error) => error,
-                WorkerHealth::Busy | WorkerHealth::Silent => {
-                    ProbeError::Down(self.worker.describe_check("no response"))
-                }
-            };
-
-            if matches!(error, ProbeError::Misconfigured(_)) || BootClock.now() >= deadline {
-                return Err(error);
+        let check = || async {
+            match self.worker.check_health(self.worker_timeout / 2).await {
+                WorkerHealth::Healthy => Ok(()),
+                WorkerHealth::Silent(error) | WorkerHealth::Failed(error) => Err(error),
             }
+        };
 
-            sleep(STARTUP_PROBE_INTERVAL).await;
-        }
+        start_worker(&mut self.process, self.start_timeout, check).await
     }
 
     /// Never returns.
@@ -109,21 +90,20 @@ impl StatefulSupervisor {
             };
 
             // A turn may block the worker for its whole time limit.
-            if !matches!(health, WorkerHealth::Silent) {
+            if !matches!(health, WorkerHealth::Silent(_)) {
                 grace = Duration::ZERO;
-            } else if failing_for.is_zero() && self.worker.has_running_turns() {
+            } else if failing_for.is_zero() && self.worker.link.has_running_calls() {
                 grace = self.worker.limits.timeout;
             }
 
             let reason = match health {
-                WorkerHealth::Healthy | WorkerHealth::Busy => {
+                WorkerHealth::Healthy => {
                     self.record_healthy();
                     failing_for = Duration::ZERO;
                     is_starting = false;
                     continue;
                 }
-                WorkerHealth::Silent => self.worker.describe_check("no response"),
-                WorkerHealth::Failed(error) => error.to_string(),
+                WorkerHealth::Silent(error) | WorkerHealth::Failed(error) => error.to_string(),
             };
 
             let elapsed = self.elapsed_since(began_at, interval);

@@ -23,8 +23,8 @@ pub(super) struct CrashReport {
     /// Zero once the worker has survived it.
     pub(super) crashes: u32,
     pub(super) held_ms: u32,
-    /// Whether its last crash broke no other request.
-    pub(super) fails_alone: bool,
+    /// Earlier releases set this if the work has only broken its own connection, which is no crash.
+    fails_alone: bool,
 }
 
 #[derive(Default, Clone, Copy)]
@@ -32,7 +32,6 @@ struct Suspicion {
     crashes: u32,
     changed_at: Time,
     held_until: Time,
-    fails_alone: bool,
 }
 
 /// An attempt that got no response.
@@ -42,7 +41,6 @@ pub(super) struct UnansweredAttempt {
     pub(super) sent_at: Time,
     pub(super) ended_at: Time,
     pub(super) instance: Arc<WorkerInstance>,
-    pub(super) fails_alone: bool,
 }
 
 #[derive(Default)]
@@ -57,9 +55,9 @@ pub(super) struct CrashCounts {
 impl CrashCounts {
     pub(super) fn report_of(&self, work: WorkId, now: Time) -> CrashReport {
         let current = self.suspicions.get(&work).filter(|suspicion| now.since(suspicion.changed_at) < RETENTION);
-        let Suspicion { crashes, held_until, fails_alone, .. } = current.copied().unwrap_or_default();
+        let Suspicion { crashes, held_until, .. } = current.copied().unwrap_or_default();
 
-        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32, fails_alone }
+        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32, fails_alone: false }
     }
 
     pub(super) fn record_survival(&mut self, work: WorkId) {
@@ -71,17 +69,20 @@ impl CrashCounts {
         }
     }
 
+    /// The work stays a suspect, so that it does not start together with others that fail by themselves.
+    pub(super) fn end_isolation(&mut self, work: WorkId) {
+        if let Some(suspicion) = self.suspicions.get_mut(&work) {
+            suspicion.crashes = CRASHES_TO_ISOLATE - 1;
+            self.unreported.insert(work);
+        }
+    }
+
     fn report_after_crash(&self, work: WorkId, attempt: &UnansweredAttempt, now: Time) -> CrashReport {
         let known = self.report_of(work, now);
         let crashes = known.crashes.max(attempt.earlier_crashes.saturating_add(1));
         let hold = hold_after(crashes, attempt.ended_at.since(attempt.sent_at));
 
-        CrashReport {
-            work,
-            crashes,
-            held_ms: known.held_ms.max(hold.as_millis() as u32),
-            fails_alone: attempt.fails_alone,
-        }
+        CrashReport { crashes, held_ms: known.held_ms.max(hold.as_millis() as u32), ..known }
     }
 
     pub(super) fn record_crash(&mut self, work: WorkId, attempt: &UnansweredAttempt, now: Time) {
@@ -122,7 +123,7 @@ impl CrashCounts {
 
     /// A key has one owner at a time, so the latest report is the right one.
     pub(super) fn adopt(&mut self, CrashReport { work, crashes, held_ms, fails_alone }: CrashReport, now: Time) {
-        if crashes == 0 {
+        if crashes == 0 || fails_alone {
             self.unanswered.remove(&work);
             self.suspicions.remove(&work);
             return;
@@ -137,7 +138,7 @@ impl CrashCounts {
         }
 
         let held_until = now + Duration::from_millis(held_ms.into());
-        self.suspicions.insert(work, Suspicion { crashes, changed_at: now, held_until, fails_alone });
+        self.suspicions.insert(work, Suspicion { crashes, changed_at: now, held_until });
     }
 
     pub(super) fn has_reports(&self) -> bool {
@@ -170,13 +171,7 @@ mod tests {
     }
 
     fn attempt_after(earlier_crashes: u32) -> UnansweredAttempt {
-        UnansweredAttempt {
-            earlier_crashes,
-            sent_at: at(0),
-            ended_at: at(0),
-            instance: Arc::default(),
-            fails_alone: false,
-        }
+        UnansweredAttempt { earlier_crashes, sent_at: at(0), ended_at: at(0), instance: Arc::default() }
     }
 
     /// The seconds at which work that always crashes the worker is sent, if another node attempts it every second.
@@ -187,7 +182,7 @@ mod tests {
 
             let [owner, other] = &mut nodes;
             let CrashReport { crashes, held_ms, .. } = owner.report_of(work.id, now);
-            if isolation_of(work, crashes, Duration::from_millis(held_ms.into()), false).is_err() {
+            if isolation_of(work, crashes, Duration::from_millis(held_ms.into())).is_err() {
                 return false;
             }
 

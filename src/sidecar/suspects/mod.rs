@@ -1,9 +1,11 @@
 //! Finds the call, timer or stream message that crashes a worker, and keeps it from failing other keys.
 //!
 //! `policy` decides from the `counts` of crashes. A crash can move the work to another node, so sidecars broadcast each
-//! change of a count. A node that misses one sees one more crash. Start at `CrashSuspects::admit`.
+//! change of a count. A node that misses one sees one more crash. `disconnects` tells a crash from a handler that only
+//! closes its own connection. Start at `CrashSuspects::admit`.
 
 mod counts;
+mod disconnects;
 mod policy;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,6 +24,8 @@ use crate::service::{BoxError, ServiceError};
 use crate::types::{BootClock, Clock, ErrorCode, NodeName, Time, run_catching_panic};
 
 use counts::{CrashCounts, CrashReport, UnansweredAttempt};
+pub(super) use disconnects::COINCIDENCE_TIME;
+use disconnects::{BrokenRequest, RecentDisconnects};
 pub(super) use policy::Work;
 use policy::{GROUP_INTERVAL, Isolation, RunningWork, WorkId, isolation_of};
 
@@ -34,7 +38,7 @@ pub(super) enum Evidence {
     None,
     Survived,
     Crashed,
-    /// It may have ended one of the worker's processes, but no other request.
+    /// It has broken its connection, but harmed neither the worker nor another request.
     FailedAlone,
     /// It counts as a crash if the instance fails before the work gets a response.
     Unanswered,
@@ -66,6 +70,7 @@ struct CrashBroadcast {
 struct SuspectState {
     counts: CrashCounts,
     running: RunningWork,
+    disconnects: RecentDisconnects,
 }
 
 #[derive(Default)]
@@ -103,15 +108,15 @@ impl CrashSuspects {
 
     fn try_admit(&self, work: Work, now: Time) -> Result<Option<Trial<'_>>, ServiceError> {
         let mut state = self.state();
-        let CrashReport { crashes, held_ms, fails_alone, .. } = state.counts.report_of(work.id, now);
-        let isolation = isolation_of(work, crashes, Duration::from_millis(held_ms.into()), fails_alone)?;
+        let CrashReport { crashes, held_ms, .. } = state.counts.report_of(work.id, now);
+        let isolation = isolation_of(work, crashes, Duration::from_millis(held_ms.into()))?;
 
         if !state.running.try_start(isolation, now) {
             return Ok(None);
         }
 
         let evidence = Evidence::Unanswered;
-        Ok(Some(Trial { suspects: self, work: work.id, crashes, isolation, sent: None, evidence }))
+        Ok(Some(Trial { suspects: self, work: work.id, crashes, isolation, sent: None, broken: None, evidence }))
     }
 
     /// Call this when an instance has failed, before its partitions move.
@@ -196,6 +201,8 @@ pub(super) struct Trial<'a> {
     crashes: u32,
     isolation: Isolation,
     sent: Option<(Arc<WorkerInstance>, Time)>,
+    /// Its last request whose connection broke.
+    broken: Option<BrokenRequest>,
     evidence: Evidence,
 }
 
@@ -208,32 +215,44 @@ impl Trial<'_> {
         matches!(self.isolation, Isolation::Apart | Isolation::Alone)
     }
 
-    /// Names the instance that is about to receive the work, and returns the time.
-    pub(super) fn send_to(&mut self, instance: Arc<WorkerInstance>) -> Time {
-        let now = BootClock.now();
-        self.sent = Some((instance, now));
+    /// Names the instance that is about to receive the work.
+    pub(super) fn send_to(&mut self, instance: Arc<WorkerInstance>) {
+        self.sent = Some((instance, BootClock.now()));
+    }
 
-        now
+    pub(super) fn record_disconnect(&mut self, sent_at: Time) {
+        let request = BrokenRequest { work: self.work, sent_at, broken_at: BootClock.now() };
+
+        self.suspects.state().disconnects.record(request);
+        self.broken = Some(request);
+    }
+
+    pub(super) fn broke_alone(&self) -> bool {
+        self.broken.is_some_and(|request| self.suspects.state().disconnects.broke_alone(request))
+    }
+
+    /// Whether the work has recently broken the connection of a request that then succeeded.
+    pub(super) fn has_victim(&self) -> bool {
+        self.suspects.state().disconnects.has_victim(self.work)
     }
 
     pub(super) fn end(mut self, evidence: Evidence) {
         self.evidence = evidence;
     }
 
-    fn record_in(&mut self, counts: &mut CrashCounts) {
+    fn record_in(&mut self, SuspectState { counts, disconnects, .. }: &mut SuspectState) {
         let Some((instance, sent_at)) = self.sent.take() else { return };
-        let attempt = || UnansweredAttempt {
-            earlier_crashes: self.crashes,
-            sent_at,
-            ended_at: BootClock.now(),
-            instance,
-            fails_alone: self.evidence == Evidence::FailedAlone,
-        };
+        let attempt =
+            || UnansweredAttempt { earlier_crashes: self.crashes, sent_at, ended_at: BootClock.now(), instance };
 
         match self.evidence {
             Evidence::None => {}
-            Evidence::Survived => counts.record_survival(self.work),
-            Evidence::Crashed | Evidence::FailedAlone => counts.record_crash(self.work, &attempt(), BootClock.now()),
+            Evidence::Survived => {
+                counts.record_survival(self.work);
+                disconnects.record_survival(self.work);
+            }
+            Evidence::FailedAlone => counts.end_isolation(self.work),
+            Evidence::Crashed => counts.record_crash(self.work, &attempt(), BootClock.now()),
             Evidence::Unanswered => counts.record_silence(self.work, attempt(), BootClock.now()),
         }
     }
@@ -244,7 +263,7 @@ impl Drop for Trial<'_> {
         let suspects = self.suspects;
 
         suspects.update(|state| {
-            self.record_in(&mut state.counts);
+            self.record_in(state);
             state.running.end(self.isolation);
         });
 

@@ -90,16 +90,11 @@ pub(super) enum Isolation {
     Alone,
 }
 
-/// How to run work that has seen this many crashes. If it `fails_alone`, it is known to be the cause.
+/// How to run work that has seen this many crashes.
 ///
 /// # Errors
 /// The work is *held*. The error of a message counts towards its dead letter.
-pub(super) fn isolation_of(
-    work: Work,
-    crashes: u32,
-    held_for: Duration,
-    fails_alone: bool,
-) -> Result<Isolation, ServiceError> {
+pub(super) fn isolation_of(work: Work, crashes: u32, held_for: Duration) -> Result<Isolation, ServiceError> {
     let seconds = held_for.as_secs() + 1;
     let describe =
         |name| format!("the worker failed {crashes} times during this {name}, so it is held for {seconds} s");
@@ -117,7 +112,6 @@ pub(super) fn isolation_of(
         (WorkKind::Timer, _) if is_held => Err(not_executed(&describe("timer"))),
         (WorkKind::Send, _) if is_held => Err(not_executed(&describe("send"))),
         (WorkKind::Call, _) if is_held => Err(not_executed(&describe("call"))),
-        _ if fails_alone => Ok(Isolation::Urgent),
         _ => Ok(Isolation::Apart),
     }
 }
@@ -201,14 +195,13 @@ mod tests {
 
     #[test]
     fn each_crash_isolates_work_further() {
-        let steps = |work| [0, 1, 2].map(|crashes| isolation_of(work, crashes, Duration::ZERO, false).unwrap());
+        let steps = |work| [0, 1, 2].map(|crashes| isolation_of(work, crashes, Duration::ZERO).unwrap());
         let message = StreamMessage::default();
 
         assert_eq!(steps(Work::call(b"key", "add", b"")), [Urgent, Urgent, Apart]);
         assert_eq!(steps(Work::timer(b"key", RequestId::from_u128(1))), [Urgent, Grouped, Apart]);
         assert_eq!(steps(Work::message(&message, false)), [Patient, Grouped, Apart]);
         assert_eq!(steps(Work::message(&message, true)), [Patient, Grouped, Alone]);
-        assert_eq!(isolation_of(Work::call(b"key", "add", b""), 2, Duration::ZERO, true), Ok(Urgent));
     }
 
     #[test]

@@ -6,12 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::export::{
-    CENSUS_OPERATION, EXPORT_OPERATION, ExportRequest, ExportResponse, HOLD_OPERATION, HoldRequest, PageDetails,
-    StateCensus, StateCursor, StreamProgress,
+    ExportRequest, ExportResponse, HoldRequest, PageDetails, StateCensus, StateCursor, StreamProgress,
 };
-use super::import::{BEGIN_IMPORT_OPERATION, FINISH_IMPORT_OPERATION, ImportDetails, ImportStart};
+use super::import::{ImportDetails, ImportStart};
 use super::plan::ImportPlan;
-use super::records::{IMPORT_OPERATION, ImportRequest, RecordDetails};
+use super::records::{ImportRequest, RecordDetails};
 use crate::rpc::{CallError, Caller, OneCall, Resend};
 use crate::service::ServiceError;
 use crate::state::client::StateClient;
@@ -19,6 +18,7 @@ use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::SourcePosition;
 use crate::state::data::sends::SendMarks;
 use crate::state::inspection::{decode, decode_extended, encode};
+use crate::state::operation::InternalOperation;
 use crate::types::{ErrorCode, KeyHash, PartitionCount, PartitionId};
 
 /// A request has this many positions and lanes at most, unless one position has more lanes.
@@ -41,15 +41,17 @@ impl StateBackupClient {
     }
 
     pub(crate) async fn census(&self, partition: PartitionId, prefix: &str) -> Result<StateCensus, CallError> {
-        let response =
-            self.client.request(self.key_of(partition), CENSUS_OPERATION, encode(&prefix)?, Resend::Read).await?;
+        let response = self
+            .client
+            .request(self.key_of(partition), InternalOperation::Census, encode(&prefix)?, Resend::Read)
+            .await?;
         let (census, details) = decode_extended(&response)?;
 
         Ok(StateCensus { details, ..census })
     }
 
     pub(super) async fn hold(&self, partition: PartitionId, request: HoldRequest) -> Result<SendMarks, CallError> {
-        match self.client.call(self.key_of(partition), HOLD_OPERATION, encode(&request)?, Resend::Read).await {
+        match self.client.call(self.key_of(partition), InternalOperation::Hold, encode(&request)?, Resend::Read).await {
             // An owner that does not know holds accepts no sends either.
             Err(error) if error.code() == ErrorCode::BadRequest.as_str() => Ok(SendMarks::new()),
             result => result,
@@ -72,7 +74,8 @@ impl StateBackupClient {
         let request = ExportRequest { census, prefix: prefix.to_owned(), after, max_bytes };
         let knows_sends = Some(true);
         let payload = encode(&(request, knows_sends))?;
-        let encoded = self.client.request(self.key_of(partition), EXPORT_OPERATION, payload, Resend::Read).await?;
+        let encoded =
+            self.client.request(self.key_of(partition), InternalOperation::Export, payload, Resend::Read).await?;
 
         let (mut response, details) = decode_extended(&encoded)?;
         let PageDetails { origin, timers, marks } =
@@ -98,7 +101,7 @@ impl StateBackupClient {
         let call = |(key, item)| {
             let details = RecordDetails { timer_id: KeyItem::timer_id(&item), fingerprint };
             let payload = encode(&(ImportRequest { item, overwrite }, Some(details)))?;
-            let operation = IMPORT_OPERATION.to_owned();
+            let operation = InternalOperation::Import.name().to_owned();
 
             Ok(OneCall { key, partition: None, operation, payload, resend: Resend::Once(None) })
         };
@@ -130,7 +133,8 @@ impl StateBackupClient {
             let payload = encode(&(import, Some(&details)))?;
             let key = self.key_of(partition);
 
-            let response = self.client.request(key, BEGIN_IMPORT_OPERATION, payload, Resend::Once(None)).await?;
+            let response =
+                self.client.request(key, InternalOperation::BeginImport, payload, Resend::Once(None)).await?;
             let ((), has_origin) = decode_extended(&response)?;
             keeps_ids = has_origin == Some(true) || part.is_empty();
         }
@@ -143,7 +147,9 @@ impl StateBackupClient {
             return Ok(());
         }
 
-        self.client.call(self.key_of(partition), FINISH_IMPORT_OPERATION, encode(&plan.id)?, Resend::Once(None)).await
+        self.client
+            .call(self.key_of(partition), InternalOperation::FinishImport, encode(&plan.id)?, Resend::Once(None))
+            .await
     }
 
     fn key_of(&self, partition: PartitionId) -> &str {

@@ -12,19 +12,12 @@ use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::LanePosition;
 use crate::state::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage};
 use crate::state::data::sends::SendMarks;
-use crate::state::executor::{TurnExecutor, UncommittedOutcome};
 use crate::state::held::HeldPartition;
-use crate::state::inspection::encode;
+use crate::state::inspection::{decode, decode_extended, encode};
+use crate::state::store::StateStore;
 use crate::state::subjects::message_id;
+use crate::state::transition::{OwnerResult, UncommittedOutcome};
 use crate::types::{Epoch, RequestId, Version};
-
-/// Takes a prefix. Returns a `StateCensus`, extended by its `details`.
-pub(super) const CENSUS_OPERATION: &str = "$census";
-/// Takes an `ExportRequest`, extended by whether the caller knows of sends and named timers. Returns an
-/// `ExportResponse`, extended by `PageDetails`.
-pub(super) const EXPORT_OPERATION: &str = "$export";
-/// Takes a `HoldRequest`, and returns the `SendMarks`.
-pub(super) const HOLD_OPERATION: &str = "$hold";
 
 const HOLD_MAX: Duration = Duration::from_secs(60);
 
@@ -145,24 +138,17 @@ fn has_consumed(held: &HeldPartition, consumes: bool) -> bool {
     consumes || applied.position.has_advanced() || !applied.marks.is_empty()
 }
 
-pub(super) fn census(
-    executor: &TurnExecutor,
-    grant: &Grant,
-    prefix: &str,
-    consumes: bool,
-) -> Result<UncommittedOutcome, ServiceError> {
-    let census = StateCensus::of(&*executor.store.owned(grant)?, grant, prefix, consumes);
+pub(in crate::state) fn census(store: &StateStore, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
+    let prefix: &String = &decode(payload)?;
+    let census = StateCensus::of(&*store.owned(grant)?, grant, prefix, consumes);
 
     Ok(UncommittedOutcome { outcome: encode(&(census, census.details)), version: census.version })
 }
 
-pub(super) fn hold(
-    executor: &TurnExecutor,
-    grant: &Grant,
-    request: &HoldRequest,
-) -> Result<UncommittedOutcome, ServiceError> {
-    let now = executor.store.clock.now();
-    let mut held = executor.store.owned(grant)?;
+pub(in crate::state) fn hold(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerResult {
+    let request: HoldRequest = decode(payload)?;
+    let now = store.clock.now();
+    let mut held = store.owned(grant)?;
     held.holds.insert(request.export_id, now + request.duration.min(HOLD_MAX));
 
     if let Some(cursor) = request.retained {
@@ -172,15 +158,10 @@ pub(super) fn hold(
     Ok(UncommittedOutcome { outcome: encode(held.data.sends.marks()), version: held.data.version() })
 }
 
-pub(super) fn page(
-    executor: &TurnExecutor,
-    grant: &Grant,
-    request: &ExportRequest,
-    knows_sends: bool,
-    consumes: bool,
-) -> Result<UncommittedOutcome, ServiceError> {
-    let now = executor.store.clock.now();
-    let mut held = executor.store.owned(grant)?;
+pub(in crate::state) fn page(store: &StateStore, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
+    let (request, knows_sends) = decode_extended::<ExportRequest, bool>(payload)?;
+    let now = store.clock.now();
+    let mut held = store.owned(grant)?;
     let origin = held.origin_id(grant);
     let marks = if request.after.is_none() { held.data.sends.marks().clone() } else { SendMarks::new() };
 
@@ -188,7 +169,7 @@ pub(super) fn page(
         let items = if let ExportResponse::Page { items, .. } = &response { &items[..] } else { &[] };
         let is_new_kind = |(_, item): &(_, KeyItem)| matches!(item, KeyItem::TimedEntry { .. } | KeyItem::Send(_));
 
-        if !knows_sends && (!marks.is_empty() || items.iter().any(is_new_kind)) {
+        if knows_sends != Some(true) && (!marks.is_empty() || items.iter().any(is_new_kind)) {
             return Err(ServiceError::bad_request("the ring uses sends or named timers; export it with 0.6 or later"));
         }
 
@@ -229,12 +210,12 @@ pub(super) fn page(
     };
 
     drop(held);
-    let max_bytes = request.max_bytes.min(executor.store.change_max_bytes);
+    let max_bytes = request.max_bytes.min(store.change_max_bytes);
     let (items, next_index) = frozen
         .page(grant, &request.prefix, cursor.index, max_bytes, now, |id, content| export_message(grant, id, content));
 
     if next_index.is_none() {
-        executor.store.slot(grant.partition).lock().drop_frozen(version);
+        store.slot(grant.partition).lock().drop_frozen(version);
     }
 
     let next = next_index.map(|index| StateCursor { version, index });

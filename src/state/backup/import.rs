@@ -11,15 +11,11 @@ use crate::state::data::partition::PartitionState;
 use crate::state::data::rows::{MessageId, Row};
 use crate::state::data::sends::SendRow;
 use crate::state::durability;
-use crate::state::executor::{TurnExecutor, UncommittedOutcome};
-use crate::state::inspection::encode;
+use crate::state::executor::TurnExecutor;
+use crate::state::inspection::{decode, decode_extended, encode};
+use crate::state::transition::{OwnerResult, UncommittedOutcome};
 use crate::types::guard::{self, Guard};
 
-/// Takes an `ImportStart`, extended by `ImportDetails`. The empty response is extended by whether the partition has
-/// that origin now.
-pub(super) const BEGIN_IMPORT_OPERATION: &str = "$import-positions";
-/// Takes an `ImportId`, once all records of that import are stored.
-pub(super) const FINISH_IMPORT_OPERATION: &str = "$finish-import";
 /// The fingerprint of every file without sends and stream positions. Any other file may follow it.
 pub(super) const PLAIN_FILE: u64 = 0;
 
@@ -88,13 +84,10 @@ pub(super) fn has_imported(data: &PartitionState, grant: &Grant, fingerprint: u6
     Ok(status_of(data, grant, fingerprint)?.unfinished_prefixes.is_empty() && guard::holds(Guard::ImportOnce))
 }
 
-pub(super) fn begin(
-    executor: &TurnExecutor,
-    grant: &Grant,
-    ImportStart { id, start, sources }: ImportStart,
-    ImportDetails { origin, has_sends }: ImportDetails,
-    consumes: bool,
-) -> Result<UncommittedOutcome, ServiceError> {
+pub(in crate::state) fn begin(executor: &TurnExecutor, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
+    let (ImportStart { id, start, sources }, details) = decode_extended(payload)?;
+    let ImportDetails { origin, has_sends } = details.unwrap_or_default();
+
     if has_sends {
         executor.ring_with_sends()?;
     }
@@ -136,18 +129,15 @@ pub(super) fn begin(
     Ok(UncommittedOutcome { outcome: encode(&Some(has_origin)), ..commit(executor, grant, rows)? })
 }
 
-pub(super) fn finish(
-    executor: &TurnExecutor,
-    grant: &Grant,
-    id: &ImportId,
-) -> Result<UncommittedOutcome, ServiceError> {
+pub(in crate::state) fn finish(executor: &TurnExecutor, grant: &Grant, payload: &[u8]) -> OwnerResult {
+    let id: ImportId = decode(payload)?;
     let mut status = status_of(&executor.store.owned(grant)?.data, grant, id.fingerprint)?.clone();
 
     status.unfinished_prefixes.retain(|prefix| !prefix.starts_with(&id.prefix));
     commit(executor, grant, vec![Row::ImportStatus(status)])
 }
 
-fn commit(executor: &TurnExecutor, grant: &Grant, rows: Vec<Row>) -> Result<UncommittedOutcome, ServiceError> {
+fn commit(executor: &TurnExecutor, grant: &Grant, rows: Vec<Row>) -> OwnerResult {
     durability::check_replicas(grant, executor.commit_rule)?;
 
     executor.store.commit_rows(grant, rows).map(UncommittedOutcome::empty)

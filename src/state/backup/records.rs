@@ -6,23 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use super::import::has_imported;
 use crate::service::{Grant, Request, ServiceError};
-use crate::state::data::change::FinishedTurn;
+use crate::state::commit::check_size;
 use crate::state::data::frozen::{KeyItem, SendItem};
-use crate::state::data::partition::KeyEntry;
-use crate::state::data::replies::CallIdentity;
 use crate::state::data::rows::{MESSAGE_ID_HEADER, OutgoingMessage, Row};
 use crate::state::data::sends::{KeySend, SendRow};
 use crate::state::data::timers::TIMER_DELAY_MAX;
 use crate::state::durability;
-use crate::state::executor::{TurnExecutor, UncommittedOutcome};
+use crate::state::executor::TurnExecutor;
+use crate::state::handler::TurnOutput;
 use crate::state::inspection::{decode_extended, encode};
 use crate::state::subjects::{check_message_id, parse_message_id};
+use crate::state::transition::{OpenTurn, OwnerResult, UncommittedOutcome};
 use crate::state::turn::{TimerUpdate, TurnEffects, Update};
 use crate::state::validation::parse_key;
 use crate::types::{ErrorCode, RequestId};
-
-/// Takes an `ImportRequest`, extended by `RecordDetails`. Returns false if the key keeps what it has.
-pub(in crate::state) const IMPORT_OPERATION: &str = "$import";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ImportRequest {
@@ -41,9 +38,9 @@ pub(in crate::state) async fn store(
     executor: &TurnExecutor,
     grant: &Grant,
     key: Arc<str>,
-    entry: &KeyEntry,
+    turn: &OpenTurn,
     request: &Request,
-) -> Result<UncommittedOutcome, ServiceError> {
+) -> OwnerResult {
     let (ImportRequest { item, overwrite }, details) = decode_extended(&request.payload)?;
     let RecordDetails { timer_id, fingerprint } = details.unwrap_or_default();
 
@@ -54,9 +51,10 @@ pub(in crate::state) async fn store(
         None => false,
     };
 
+    let exists = executor.store.owned(grant)?.data.keys().contains_key(&key);
     let effects = match item {
         _ if is_ignored => None,
-        KeyItem::Entry { .. } | KeyItem::TimedEntry { .. } if !overwrite && !entry.is_empty() => None,
+        KeyItem::Entry { .. } | KeyItem::TimedEntry { .. } if !overwrite && exists => None,
         KeyItem::Entry { state, timer, .. } => {
             Some(entry_effects(executor, state, vec![TimerUpdate { name: None, delay: timer, id: timer_id }]))
         }
@@ -66,19 +64,17 @@ pub(in crate::state) async fn store(
             Some(message_effects(executor, id, content).map_err(ServiceError::bad_request)?)
         }
         KeyItem::Send(item) => {
-            executor.store.check_size("the send's names and body", key.len() + item.peer.len() + item.body.len())?;
+            let bytes = key.len() + item.peer.len() + item.body.len();
+            check_size("the send's names and body", bytes, executor.store.change_max_bytes)?;
+
             return store_send(executor, grant, key, item, fingerprint.unwrap_or_default());
         }
     };
 
-    let outcome = encode(&effects.is_some());
-    let reply = CallIdentity::of(request).map(|call| executor.reply_row(call, &outcome));
-    let turn = executor.prepare_commit(key, effects.unwrap_or_default(), None)?;
+    let output = TurnOutput { reply: encode(&effects.is_some())?, effects: effects.unwrap_or_default() };
+    let finished = executor.finish_turn(grant, turn, Ok(output));
 
-    let committed = executor.store.commit(grant, FinishedTurn { reply, ..turn });
-    let version = committed.map_err(|error| explain_failure(executor, grant, request.payload.len(), error))?;
-
-    Ok(UncommittedOutcome { outcome, version })
+    finished.map_err(|error| explain_failure(executor, grant, request.payload.len(), error))
 }
 
 fn entry_effects(executor: &TurnExecutor, state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> TurnEffects {
@@ -121,13 +117,7 @@ fn is_queued(executor: &TurnExecutor, grant: &Grant, key: &str, wanted_id: Optio
 }
 
 /// A send's position is that in its file, so a repeat replaces it.
-fn store_send(
-    executor: &TurnExecutor,
-    grant: &Grant,
-    key: Arc<str>,
-    item: SendItem,
-    fingerprint: u64,
-) -> Result<UncommittedOutcome, ServiceError> {
+fn store_send(executor: &TurnExecutor, grant: &Grant, key: Arc<str>, item: SendItem, fingerprint: u64) -> OwnerResult {
     let SendItem { is_outgoing, peer, operation, body, id, position } = item;
     let peer = parse_key(peer.as_bytes())?;
     let (from, to) = if is_outgoing { (key, peer) } else { (peer, key) };

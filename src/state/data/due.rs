@@ -7,12 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::{Backoff, Time};
+use crate::types::{AttemptRecord, Backoff, Time};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
-/// Work that still fails this long after its first attempt raises an alert.
-pub(in crate::state) const STALL_TIME: Duration = Duration::from_secs(5);
 
 /// The kinds of turn that an owner starts by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,17 +43,12 @@ struct Postponement {
     /// Of the latest attempt.
     serial: u64,
     until: Time,
-    first_attempt_at: Time,
-    failures: u32,
-    /// How many attempts have reached the handler.
-    runs: u32,
+    attempts: AttemptRecord,
     /// Whether the current attempt has reached the handler.
     has_run: bool,
     /// Whether the key's next call should run this work first.
     is_crowded_out: bool,
     is_running: bool,
-    is_stalled: bool,
-    last_error: Option<String>,
 }
 
 /// Work that keeps failing. The alert names the oldest, because later work may only be its victim.
@@ -63,14 +56,6 @@ struct Postponement {
 pub(in crate::state) struct Stall {
     pub(in crate::state) due_at: Time,
     pub(in crate::state) description: String,
-}
-
-/// The attempts at work that is due.
-pub(in crate::state) struct DueAttempts<'a> {
-    pub(in crate::state) failures: u32,
-    pub(in crate::state) last_error: Option<&'a str>,
-    /// `None` during an attempt.
-    pub(in crate::state) retry_at: Option<Time>,
 }
 
 #[derive(Debug, Default)]
@@ -116,12 +101,13 @@ impl DueIndex {
             AttemptQueue::Retries => self.retries.pop_first()?,
         };
 
-        let first = Postponement { due_at, first_attempt_at: now, ..Postponement::default() };
+        let first = Postponement { due_at, attempts: AttemptRecord::new(now), ..Postponement::default() };
         let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(first);
 
         self.attempts_started += 1;
         postponement.serial = self.attempts_started;
         postponement.until = until;
+        postponement.attempts.retry_at = now;
         postponement.has_run = false;
         postponement.is_running = true;
         self.retries.insert((until, Arc::clone(&key)));
@@ -139,16 +125,12 @@ impl DueIndex {
         let postponement = self.postponed.get_mut(&key).filter(|postponement| postponement.serial == serial)?;
         self.retries.remove(&(postponement.until, Arc::clone(&key)));
 
-        postponement.until = now + Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX).delay_after(postponement.failures);
-        postponement.failures = postponement.failures.saturating_add(1);
+        let backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        postponement.until = now + backoff.delay_after(postponement.attempts.failures);
+        postponement.attempts.record_failure(failure.as_deref(), postponement.until);
         postponement.is_crowded_out = failure.is_some() && !postponement.has_run;
         postponement.is_running = false;
         self.retries.insert((postponement.until, key));
-
-        if let Some(error) = failure {
-            postponement.is_stalled = now.since(postponement.first_attempt_at) >= STALL_TIME;
-            postponement.last_error = Some(format!("{error:.300}"));
-        }
 
         Some(postponement.until)
     }
@@ -159,8 +141,8 @@ impl DueIndex {
 
         postponement.has_run = true;
         postponement.is_crowded_out = false;
-        postponement.runs = postponement.runs.saturating_add(1);
-        postponement.runs
+        postponement.attempts.runs = postponement.attempts.runs.saturating_add(1);
+        postponement.attempts.runs
     }
 
     /// Ends the backoff of work that has failed.
@@ -172,12 +154,13 @@ impl DueIndex {
         self.retries.remove(&(postponement.until, Arc::clone(key)));
         self.retries.insert((now, Arc::clone(key)));
         postponement.until = now;
+        postponement.attempts.retry_at = now;
     }
 
     /// Takes back a run that did not start after all.
     pub(in crate::state) fn undo_turn(&mut self, key: &str) {
         if let Some(postponement) = self.postponed.get_mut(key) {
-            postponement.runs = postponement.runs.saturating_sub(1);
+            postponement.attempts.runs = postponement.attempts.runs.saturating_sub(1);
         }
     }
 
@@ -197,27 +180,27 @@ impl DueIndex {
     }
 
     /// `None` before this owner's first attempt.
-    pub(in crate::state) fn attempts_of(&self, key: &str) -> Option<DueAttempts<'_>> {
-        let Postponement { failures, last_error, is_running, until, .. } = self.postponed.get(key)?;
-        let retry_at = (!is_running).then_some(*until);
-
-        Some(DueAttempts { failures: *failures, last_error: last_error.as_deref(), retry_at })
+    pub(in crate::state) fn attempts_of(&self, key: &str) -> Option<&AttemptRecord> {
+        Some(&self.postponed.get(key)?.attempts)
     }
 
     pub(in crate::state) fn failing_keys(&self) -> impl Iterator<Item = &str> {
-        self.postponed.iter().filter(|(_, postponement)| postponement.last_error.is_some()).map(|(key, _)| &**key)
+        let failing = self.postponed.iter().filter(|(_, postponement)| postponement.attempts.last_error.is_some());
+        failing.map(|(key, _)| &**key)
     }
 
-    /// Describes the oldest work that keeps failing. `name_of` names the work of a key.
-    pub(in crate::state) fn describe_failure(
+    /// Describes the oldest work that is stalled. `name_of` names the work of a key.
+    pub(in crate::state) fn describe_stall(
         &self,
+        now: Time,
         name_of: impl FnOnce(&Arc<str>) -> Option<String>,
     ) -> Option<Stall> {
-        let stalled = self.postponed.iter().filter(|(_, postponement)| postponement.is_stalled);
-        let (key, oldest) = stalled.min_by_key(|(_, postponement)| postponement.due_at)?;
-        let description = format!("{} keeps failing: {}", name_of(key)?, oldest.last_error.as_ref()?);
+        let stalled = self.postponed.iter().filter_map(|(key, Postponement { due_at, attempts, .. })| {
+            Some((*due_at, key, attempts.stall_cause(now)?))
+        });
 
-        Some(Stall { due_at: oldest.due_at, description })
+        let (due_at, key, cause) = stalled.min()?;
+        Some(Stall { due_at, description: format!("{} keeps failing: {cause}", name_of(key)?) })
     }
 }
 

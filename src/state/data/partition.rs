@@ -196,6 +196,12 @@ impl PartitionState {
         self.usage().total_bytes() + self.replies.window(true).bytes() + self.sends.bytes()
     }
 
+    pub(in crate::state) fn free_replies(&mut self, excess_bytes: u64, now: Time) {
+        if excess_bytes > 0 {
+            self.replies.free(excess_bytes, now);
+        }
+    }
+
     /// Applies rows that were encoded at `encoded_at`, whatever the quota. `version` is that of their change, or the
     /// default for a snapshot.
     pub(in crate::state) fn apply(

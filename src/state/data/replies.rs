@@ -9,6 +9,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::rows::{Outcome, ReplyRow, age_ms, remaining_ms};
@@ -17,7 +18,7 @@ use crate::service::{CallerHeaders, Form, Request, ServiceError};
 use crate::state::full_reply::FullReply;
 use crate::types::{DedupInfo, ErrorCode, InvalidRequestId, RequestId, Time};
 
-pub(in crate::state) const GENERATED_RETENTION: Duration = Duration::from_secs(60);
+const GENERATED_RETENTION: Duration = Duration::from_secs(60);
 /// Even a full partition retains the reply to a caller's ID for this long.
 const CALLERS_REPLY_RETENTION_MIN: Duration = Duration::from_secs(60);
 const GENERATED_RECORDS_MAX: usize = 8192;
@@ -71,6 +72,15 @@ impl CallIdentity {
         let fingerprint = RequestId::fingerprint([request.operation.as_bytes(), &request.key, &request.payload], false);
 
         Some(Self { dedup, fingerprint })
+    }
+
+    /// The record of the call's outcome. That of a caller's own ID is retained for `dedup_window`.
+    pub(in crate::state) fn reply_row(self, outcome: &Result<Bytes, ServiceError>, dedup_window: Duration) -> ReplyRow {
+        let id = self.dedup.id;
+        let retention = if id.is_generated() { GENERATED_RETENTION } else { dedup_window };
+        let outcome = outcome.as_deref().map(Box::from).map_err(|rejection| Box::new(rejection.clone()));
+
+        ReplyRow { id, fingerprint: self.fingerprint, age_ms: 0, remaining_ms: remaining_ms(retention), outcome }
     }
 
     /// The headers can identify a user, who must not get the reply to another user's call.

@@ -11,11 +11,12 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead, aligned_delay};
 use crate::service::{Grant, Preparation, Request, ServiceError};
 use crate::state::data::partition::KeyEntry;
-use crate::state::executor::{Call, TurnExecutor, UncommittedOutcome, is_rejection};
+use crate::state::executor::TurnExecutor;
 use crate::state::full_reply::CallerDetails;
 use crate::state::handler::RawHandler;
 use crate::state::inspection;
 use crate::state::store::StateStore;
+use crate::state::transition::{OwnerResult, TurnCommand, UncommittedOutcome, is_rejection};
 use crate::state::validation::parse_key;
 use crate::types::{AdmissionBudget, ErrorCode};
 
@@ -28,11 +29,7 @@ pub(in crate::state) fn wait_permits() -> Arc<Semaphore> {
 }
 
 /// Runs a watched read as a turn. The outcome is like that of any read: it must wait for its commit.
-pub(in crate::state) async fn read(
-    executor: &TurnExecutor,
-    grant: &Grant,
-    request: Request,
-) -> Result<UncommittedOutcome, ServiceError> {
+pub(in crate::state) async fn read(executor: &TurnExecutor, grant: &Grant, request: Request) -> OwnerResult {
     let key = parse_key(&request.key)?;
     let WatchedRead { operation, body } = inspection::decode(&request.payload)?;
 
@@ -41,11 +38,11 @@ pub(in crate::state) async fn read(
     check_is_read(&*executor.handler, &request.operation)?;
     executor.store.owned(grant)?.check_takes_calls()?;
 
-    let (entry, _) = executor.current_entry(grant, &key)?;
+    let entry = executor.store.owned(grant)?.data.entry(&key);
 
     // A watch repeats its read for ever. The calls that wait behind it must have time left.
     let limit = request.remaining / 2;
-    let read = executor.read(grant, Call { key: Arc::clone(&key), request, caller });
+    let read = executor.run_turn(grant, Arc::clone(&key), TurnCommand::Read(request, caller.headers), limit);
     let UncommittedOutcome { outcome, version } = timeout(limit, read).await.map_err(|_| too_slow(limit))??;
 
     if outcome.as_ref().is_err_and(|error| !is_rejection(error)) {

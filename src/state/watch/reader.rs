@@ -17,10 +17,11 @@ use tokio::time::{sleep, timeout};
 use super::event::{ReplyEvent, SharedEvent};
 use super::routes::RouteMonitor;
 use super::watchers::{KeyWatchers, StartedRead};
-use super::wire::{KeyDigest, READ_OPERATION, WAIT_OPERATION, WAIT_TIME, WatchedOutcome};
+use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome};
 use crate::rpc::{CallError, CallOptions, Caller, Resend, RouterRef};
 use crate::service::ServiceError;
 use crate::state::inspection;
+use crate::state::operation::InternalOperation;
 use crate::types::{BootClock, Clock, ErrorCode, Time};
 
 /// After a move, thousands of keys need a read at once. Calls must not have to queue behind all of those.
@@ -177,7 +178,8 @@ impl KeyReader {
     async fn request_read(&self, request: Bytes) -> Result<WatchedOutcome, CallError> {
         // With a request ID, the owner merges the attempts of a slow read instead of running each of them.
         let options = CallOptions { timeout: self.context.read_timeout, resend: Resend::Once(None) };
-        let reply = self.context.caller.call_with(self.key.clone(), READ_OPERATION, request, options).await?;
+        let reply =
+            self.context.caller.call_with(self.key.clone(), InternalOperation::Read.name(), request, options).await?;
 
         Ok(inspection::decode(&reply.payload)?)
     }
@@ -199,8 +201,10 @@ impl KeyReader {
         let caller = &*self.context.caller;
 
         match RouterRef::of(caller) {
-            Some(router) => router.long_poll(self.key.clone(), WAIT_OPERATION, request, WAIT_TIMEOUT).await?,
-            None => caller.call(self.key.clone(), WAIT_OPERATION, request, WAIT_TIMEOUT).await?,
+            Some(router) => {
+                router.long_poll(self.key.clone(), InternalOperation::Wait.name(), request, WAIT_TIMEOUT).await?
+            }
+            None => caller.call(self.key.clone(), InternalOperation::Wait.name(), request, WAIT_TIMEOUT).await?,
         };
 
         Ok(())

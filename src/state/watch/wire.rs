@@ -8,10 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::service::ServiceError;
 use crate::types::Time;
 
-/// Takes a `WatchedRead`, and returns a `WatchedOutcome`.
-pub(in crate::state) const READ_OPERATION: &str = "$read";
-/// Takes a `KeyDigest`. Returns nothing, once the key may have another digest, or after `WAIT_TIME`.
-pub(in crate::state) const WAIT_OPERATION: &str = "$wait";
 /// A read is repeated at least this often, because new code or the time can change its reply too.
 pub(super) const WAIT_TIME: Duration = Duration::from_secs(30);
 

@@ -11,11 +11,10 @@ use crate::consumer::{BatchItem, BatchOutcome, Batcher, StreamMessage, batch_fai
 use crate::rpc::TRACE_HEADER;
 use crate::service::ServiceError;
 use crate::sidecar::json::{BATCH_PATH, decode_batch, encode_batch};
-use crate::sidecar::pool::{ExchangeErrorKind, Reuse};
+use crate::sidecar::pool::ExchangeErrorKind;
 use crate::sidecar::response::check_batch_route;
 use crate::sidecar::stateful::contract::encode_request;
 use crate::sidecar::stateful::response::TurnExchange;
-use crate::sidecar::suspects::Trial;
 use crate::sidecar::worker::not_executed;
 use crate::state::{TurnError, TurnInput, TurnOutput};
 use crate::types::{BootClock, Clock};
@@ -44,26 +43,15 @@ impl StatefulWorker {
         let result = match outcome {
             BatchOutcome::Finished(result) => result,
             BatchOutcome::Alone(_request) => {
-                let sent = Box::pin(timeout(remaining(), self.send_alone(input, trial, json, patience)));
-                sent.await.map_err(|_| own_failure(input, &self.describe_timeout()))??
+                let body = encode_batch(&[json]);
+                let sent = Box::pin(timeout(remaining(), self.send_turn(input, trial, BATCH_PATH, &body, patience)));
+                let response = sent.await.map_err(|_| own_failure(input, &self.describe_timeout()))??;
+
+                results_of(response, &body, 1)?.remove(0)
             }
         };
 
         self.read_exchange(input, &TurnExchange::new(BATCH_PATH.to_owned(), 0, Response::new(result))).await
-    }
-
-    async fn send_alone(
-        &self,
-        input: &TurnInput,
-        trial: Trial<'_>,
-        item: Bytes,
-        patience: Duration,
-    ) -> Result<Bytes, TurnError> {
-        let body = encode_batch(&[item]);
-        let _permit = self.acquire_permit(patience).await?;
-        let response = self.send(input, trial, BATCH_PATH, &body).await?;
-
-        Ok(results_of(response, &body, 1)?.remove(0))
     }
 
     async fn send_batch(
@@ -78,17 +66,14 @@ impl StatefulWorker {
         let mut request = self.request(BATCH_PATH, &body)?;
         request.headers_mut().remove(TRACE_HEADER);
 
-        let _permit = self.acquire_permit(patience).await?;
+        let _permit = self.link.acquire_permit(patience).await?;
         self.check_ready(leader).map_err(|_| not_executed("the worker is down or behind"))?;
 
-        let response = match self.pool.exchange_work(request, RESPONSE_MAX_BYTES, Reuse::Allowed).await {
-            Ok(response) => response,
-            Err(error) if error.kind == ExchangeErrorKind::NotSent => return Err(not_executed(&error.reason)),
-            Err(error) => return Err(ServiceError::internal(error.reason)),
-        };
-
-        self.record_response(response.status());
-        results_of(response, &body, items.len())
+        match self.link.exchange_repeatable(&self.link.instance(), request, RESPONSE_MAX_BYTES, None).await {
+            Ok(response) => results_of(response, &body, items.len()),
+            Err(error) if error.kind == ExchangeErrorKind::NotSent => Err(not_executed(&error.reason)),
+            Err(error) => Err(ServiceError::internal(error.reason)),
+        }
     }
 }
 

@@ -1,0 +1,257 @@
+//! Exchanges requests with a worker of either kind, checks its health, and finds out why an exchange has failed.
+//!
+//! A worker whose health check is late or shed may be *busy*: its check waits in a queue, or a request blocks its only
+//! thread. It is *silent* if it also responds to nothing else. The supervisors decide how long that may last.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::http::request::Builder;
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{sleep, timeout};
+
+use super::contract::{WorkerUrl, instance_id};
+use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
+use super::response::failure_of;
+use super::suspects::{COINCIDENCE_TIME, CrashSuspects, Trial};
+use super::worker::WorkerInstance;
+use crate::node::{Ring, WeakRing};
+use crate::rpc::{TRACE_HEADER, current_trace};
+use crate::service::ServiceError;
+use crate::types::{BootClock, Clock, ErrorCode, lazy_timeout};
+
+const HEALTH_RESPONSE_MAX_BYTES: usize = 64 * 1024;
+/// After a failed request, a health check that takes longer may have waited for a new process.
+pub(super) const SURVIVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A health check without a 2xx response.
+pub(super) struct FailedProbe {
+    pub(super) reason: String,
+    /// `None` without a response.
+    pub(super) status: Option<StatusCode>,
+    /// Whether the check has timed out, or was shed.
+    pub(super) is_busy: bool,
+}
+
+/// The state of an instance just after one of its requests has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Survival {
+    Healthy,
+    Slow,
+    /// It responds to its health check, with an error.
+    Unhealthy,
+    /// It has ended, or another instance responds.
+    Gone,
+}
+
+pub(crate) struct WorkerLink {
+    pub(super) url: WorkerUrl,
+    pub(super) pool: ConnectionPool,
+    max_calls: usize,
+    permits: Semaphore,
+    pub(super) suspects: Arc<CrashSuspects>,
+    ring: OnceLock<WeakRing>,
+    instance: RwLock<Arc<WorkerInstance>>,
+    /// Whether a request has had a response since the last health check.
+    has_responded: AtomicBool,
+    /// According to the last health check.
+    is_busy: AtomicBool,
+}
+
+impl WorkerLink {
+    pub(super) fn new(url: WorkerUrl, max_calls: usize) -> Self {
+        Self {
+            pool: ConnectionPool::new(url.parsed.clone()),
+            url,
+            max_calls,
+            permits: Semaphore::new(max_calls),
+            suspects: Arc::default(),
+            ring: OnceLock::new(),
+            instance: RwLock::default(),
+            has_responded: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
+        }
+    }
+
+    /// Lets the sidecar see what the other members announce, and exchange crash counts with them.
+    pub(crate) fn set_ring(&self, ring: &Ring) {
+        self.ring.get_or_init(|| ring.downgrade());
+        Arc::clone(&self.suspects).share_with(ring);
+    }
+
+    pub(super) fn ring(&self) -> Option<Ring> {
+        self.ring.get()?.upgrade()
+    }
+
+    /// Waits for up to `patience` until the worker may take another call.
+    pub(super) async fn acquire_permit(&self, patience: Duration) -> Result<SemaphorePermit<'_>, ServiceError> {
+        let permit = lazy_timeout(patience, pin!(self.permits.acquire())).await;
+
+        permit.and_then(Result::ok).ok_or_else(|| {
+            let message = format!("the worker is busy with {} calls; retry later", self.max_calls);
+            ServiceError::not_executed(ErrorCode::Overloaded, message)
+        })
+    }
+
+    pub(super) fn has_running_calls(&self) -> bool {
+        self.permits.available_permits() < self.max_calls
+    }
+
+    pub(super) fn instance(&self) -> Arc<WorkerInstance> {
+        Arc::clone(&self.instance.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the previous instance.
+    pub(super) fn replace_instance(&self, instance: WorkerInstance) -> Arc<WorkerInstance> {
+        std::mem::replace(&mut *self.instance.write().unwrap_or_else(PoisonError::into_inner), Arc::new(instance))
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
+    }
+
+    /// Fails with `overloaded` while the worker is still behind with requests that have timed out.
+    pub(super) fn check_backlog(&self) -> Result<(), ServiceError> {
+        if self.is_busy() { self.pool.check_backlog() } else { Ok(()) }
+    }
+
+    pub(super) fn describe_check(&self, reason: &str) -> String {
+        format!("GET {}/health: {reason}", self.url)
+    }
+
+    /// Begins a request within the current trace.
+    pub(super) fn post(&self, path: &str) -> Builder {
+        let request = self.url.request(Method::POST, path);
+        current_trace().into_iter().fold(request, |request, trace| request.header(TRACE_HEADER, trace))
+    }
+
+    /// The supervisor's periodic `probe`. Also returns whether any other request has had a response since the last.
+    pub(super) async fn check_health(&self, limit: Duration) -> (Result<Response<Bytes>, FailedProbe>, bool) {
+        let result = self.probe(limit).await;
+        let has_responded = self.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
+        let is_busy = result.as_ref().is_err_and(|failed| failed.is_busy);
+
+        self.is_busy.store(is_busy, Ordering::Relaxed);
+        self.instance().set_silent(is_busy && !has_responded);
+
+        if result.is_ok() {
+            self.pool.close_abandoned();
+        }
+
+        (result, has_responded)
+    }
+
+    /// Sends `GET /health`, and fails unless the status is 2xx.
+    pub(super) async fn probe(&self, limit: Duration) -> Result<Response<Bytes>, FailedProbe> {
+        let response = self.get_health(limit).await?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+
+        let reason = failure_of(&response).message;
+        Err(FailedProbe { reason, status: Some(response.status()), is_busy: is_shed(&response) })
+    }
+
+    async fn get_health(&self, limit: Duration) -> Result<Response<Bytes>, FailedProbe> {
+        let failed = |reason, is_busy| FailedProbe { reason, status: None, is_busy };
+
+        let request = self.url.request(Method::GET, "/health").body(Full::default());
+        let request = request.map_err(|error| failed(error.to_string(), false))?;
+
+        let response = timeout(limit, self.pool.exchange(request, HEALTH_RESPONSE_MAX_BYTES)).await;
+        response.map_err(|_| failed("no response".to_owned(), true))?.map_err(|error| failed(error.reason, false))
+    }
+
+    pub(super) async fn check_survival(&self, instance: &WorkerInstance, limit: Duration) -> Survival {
+        let response = match self.get_health(limit).await {
+            Ok(response) => response,
+            Err(failed) if failed.is_busy => return Survival::Slow,
+            Err(_) => return Survival::Gone,
+        };
+
+        // A stateful worker does not name its instance.
+        let is_same = instance.id.is_empty() || instance_id(response.headers()) == Some(&instance.id);
+
+        match (is_same, response.status()) {
+            (true, status) if status.is_server_error() => Survival::Unhealthy,
+            (true, StatusCode::TOO_MANY_REQUESTS) => Survival::Slow,
+            (true, _) => Survival::Healthy,
+            (false, _) if instance_id(response.headers()).is_none() && is_shed(&response) => Survival::Slow,
+            (false, _) => Survival::Gone,
+        }
+    }
+
+    /// Sends a request once, and returns its response of any status. The caller limits the wait, which also ends when
+    /// the instance fails.
+    pub(super) async fn exchange(
+        &self,
+        instance: &WorkerInstance,
+        request: Request<Full<Bytes>>,
+        max_bytes: usize,
+        reuse: Reuse,
+    ) -> Result<Response<Bytes>, ExchangeError> {
+        let response = tokio::select! {
+            biased;
+            response = self.pool.exchange_work(request, max_bytes, reuse) => response?,
+            reason = instance.wait_for_failure() => {
+                return Err(ExchangeError { reason: reason.to_owned(), kind: ExchangeErrorKind::Abandoned });
+            }
+        };
+
+        // A server that only sheds load, or a proxy whose worker is down, is not making progress.
+        if instance_id(response.headers()).is_some() || !matches!(response.status().as_u16(), 429 | 502..=504) {
+            self.has_responded.store(true, Ordering::Relaxed);
+        }
+
+        Ok(response)
+    }
+
+    /// Like `exchange`, for a turn, message or batch, which may run twice. It is sent again if an earlier request may
+    /// have broken its connection. `BadResponse` then means that the worker is still healthy.
+    pub(super) async fn exchange_repeatable(
+        &self,
+        instance: &WorkerInstance,
+        request: Request<Full<Bytes>>,
+        max_bytes: usize,
+        mut trial: Option<&mut Trial<'_>>,
+    ) -> Result<Response<Bytes>, ExchangeError> {
+        use ExchangeErrorKind::{BadResponse, BrokenAfterReuse, WorkerFailed};
+
+        let is_suspect = trial.as_ref().is_some_and(|trial| trial.is_suspect());
+        let mut reuse = if is_suspect { Reuse::Never } else { Reuse::Allowed };
+
+        loop {
+            let sent_at = BootClock.now();
+            let error = match self.exchange(instance, request.clone(), max_bytes, reuse).await {
+                Err(error) if matches!(error.kind, BadResponse | BrokenAfterReuse) => error,
+                ended => return ended,
+            };
+
+            if let Some(trial) = &mut trial {
+                trial.record_disconnect(sent_at);
+            }
+
+            sleep(COINCIDENCE_TIME).await;
+            let survival = Box::pin(self.check_survival(instance, SURVIVAL_CHECK_TIMEOUT)).await;
+
+            match (survival, instance.failure(), error.kind) {
+                (Survival::Healthy | Survival::Slow, None, BrokenAfterReuse) => reuse = Reuse::Never,
+                (Survival::Healthy, None, _) => return Err(error),
+                _ => return Err(ExchangeError { kind: WorkerFailed, ..error }),
+            }
+        }
+    }
+}
+
+/// Whether the response sheds load, as `uvicorn --limit-concurrency` does before the request reaches the application.
+fn is_shed(response: &Response<Bytes>) -> bool {
+    let is_from_server = instance_id(response.headers()).is_none();
+
+    response.status() == StatusCode::TOO_MANY_REQUESTS
+        || (response.status() == StatusCode::SERVICE_UNAVAILABLE && is_from_server)
+}

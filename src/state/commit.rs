@@ -1,0 +1,121 @@
+//! Checks a change against its partition's limits, applies it, and returns what the `store` must replicate and wake.
+//! Does no I/O. Start at `HeldPartition::commit`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::data::change::{FinishedTurn, PlannedChange};
+use super::data::rows::{self, Row};
+use super::data::sends::SendRow;
+use super::held::HeldPartition;
+use super::turn::Update;
+use crate::service::{Grant, ReplicatedChange, ServiceError};
+use crate::types::{ErrorCode, Time, Version};
+
+/// The node's part in a commit.
+pub(super) struct CommitLimits<'a> {
+    pub(super) now: Time,
+    pub(super) quota_bytes: u64,
+    pub(super) change_max_bytes: usize,
+    pub(super) has_send_reserve: &'a dyn Fn() -> bool,
+}
+
+/// The effects of a commit outside its partition's data.
+#[derive(Default)]
+pub(super) struct Commit {
+    /// Must be replicated before the outcome is shown.
+    pub(super) version: Version,
+    /// `None` if nothing has changed.
+    pub(super) change: Option<ReplicatedChange>,
+    pub(super) has_messages: bool,
+    pub(super) has_sends: bool,
+    /// The key and the size of its state, if the change has taken that past three quarters of the limit.
+    pub(super) large_state: Option<(Arc<str>, usize)>,
+}
+
+impl Commit {
+    pub(super) fn unchanged(version: Version) -> Self {
+        Self { version, ..Self::default() }
+    }
+}
+
+impl HeldPartition {
+    /// # Errors
+    /// Nothing was changed: ownership has ended, or the change is too large for a message or for the quota.
+    pub(super) fn commit(
+        &mut self,
+        grant: &Grant,
+        turn: FinishedTurn,
+        limits: &CommitLimits<'_>,
+    ) -> Result<Commit, ServiceError> {
+        self.check_owner(grant)?;
+
+        let large_state = self.newly_large_state(&turn, limits.change_max_bytes);
+        let change = PlannedChange::of(turn, &self.data, self.next_version(grant));
+        if change.rows.is_empty() {
+            return Ok(Commit::unchanged(self.data.version()));
+        }
+
+        let body = encode_change(&change.rows, limits.change_max_bytes)?;
+        check_size("the key's state and timers", change.timed_key_bytes(), limits.change_max_bytes)?;
+        change.check_limits(grant.partition, &self.data, limits.quota_bytes, limits.has_send_reserve)?;
+
+        let excess_bytes = change.excess_bytes(&self.data, limits.quota_bytes);
+        self.data.free_replies(excess_bytes, limits.now);
+        change.check_quota(grant.partition, &self.data, limits.quota_bytes)?;
+
+        Ok(Commit { large_state, ..self.append(grant, change.rows, body, limits.now, limits.quota_bytes) })
+    }
+
+    fn newly_large_state(&self, turn: &FinishedTurn, change_max_bytes: usize) -> Option<(Arc<str>, usize)> {
+        let Update::Set(state) = &turn.effects.state else { return None };
+        let is_large = |state: &str| state.len() > change_max_bytes / 4 * 3;
+
+        let has_passed = is_large(state) && !self.data.entry(&turn.key).state.as_deref().is_some_and(is_large);
+        has_passed.then(|| (Arc::clone(&turn.key), state.len()))
+    }
+
+    /// Applies the rows, whose encoding is `body`, whatever the limits.
+    pub(super) fn append(&mut self, grant: &Grant, rows: Vec<Row>, body: Bytes, now: Time, quota_bytes: u64) -> Commit {
+        let version = self.next_version(grant);
+        let mut commit = Commit::unchanged(version);
+
+        for row in &rows {
+            match row {
+                Row::Message { message: Some(_), .. } => commit.has_messages = true,
+                Row::Send(SendRow::Outgoing { target, .. }) => commit.has_sends |= self.new_targets.insert(*target),
+                Row::State { key, .. } | Row::Timer { key, .. } | Row::NamedTimer { key, .. } => {
+                    self.wake_watchers_of(key)
+                }
+                _ => {}
+            }
+        }
+
+        self.data.apply(rows, version, now, generated_replies_max_bytes(quota_bytes));
+        Commit { change: Some(ReplicatedChange { version, made: now, body }), ..commit }
+    }
+}
+
+/// The replies to generated request IDs may take this much in addition to the quota.
+pub(super) fn generated_replies_max_bytes(quota_bytes: u64) -> u64 {
+    quota_bytes / 4
+}
+
+pub(super) fn encode_change(change: &[Row], max_bytes: usize) -> Result<Bytes, ServiceError> {
+    let body = rows::encode(change).map_err(ServiceError::internal)?;
+    check_size("the turn's state, reply, sends and messages", body.len(), max_bytes)?;
+
+    Ok(body)
+}
+
+/// Fails unless `parts` of this size fit in one change.
+pub(super) fn check_size(parts: &str, bytes: usize, max_bytes: usize) -> Result<(), ServiceError> {
+    if bytes <= max_bytes {
+        return Ok(());
+    }
+
+    let message =
+        format!("nothing was changed: {parts} have {bytes} bytes together, over the limit of {max_bytes} bytes");
+    Err(ServiceError::new(ErrorCode::TooLarge, message))
+}

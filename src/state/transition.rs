@@ -1,0 +1,250 @@
+//! The start and the commit of a turn, for every kind of event. Does no I/O; the `executor` drives it.
+//!
+//! `start_turn` looks up the event only once the turn has its key, because an earlier turn may have cancelled or
+//! replaced it. `decide` makes a change of the handler's result, and `commit_turn` applies that.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::commit::{Commit, CommitLimits};
+use super::data::change::FinishedTurn;
+use super::data::due::DueKind;
+use super::data::ids;
+use super::data::replies::CallIdentity;
+use super::data::rows::{MarkRow, MessageId};
+use super::data::sends::KeySend;
+use super::data::timers::Timer;
+use super::handler::{TurnEvent, TurnInput, TurnOutput};
+use super::held::{HeldPartition, MessageTicket};
+use super::turn::{TimerUpdate, TurnEffects};
+use super::validation::has_effect;
+use crate::service::{CallerHeaders, Grant, Request, ServiceError};
+use crate::types::guard::{self, Guard};
+use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Time, Version};
+
+/// An outcome that may be shown once all changes up to `version` are committed.
+pub(super) struct UncommittedOutcome {
+    pub(super) outcome: TurnOutcome,
+    pub(super) version: Version,
+}
+
+impl UncommittedOutcome {
+    pub(super) fn empty(version: Version) -> Self {
+        Self { outcome: Ok(Bytes::new()), version }
+    }
+}
+
+/// A reply, or the error that the handler has decided on.
+pub(super) type TurnOutcome = Result<Bytes, ServiceError>;
+/// `Err` if the request has changed and recorded nothing.
+pub(super) type OwnerResult = Result<UncommittedOutcome, ServiceError>;
+
+/// Asks for a turn of a key.
+pub(super) enum TurnCommand {
+    Write(Request, CallerHeaders),
+    /// A call that is declared to change nothing. It is not recorded.
+    Read(Request, CallerHeaders),
+    /// With the time that the attempt has left.
+    Due(DueKind, Duration),
+    Message(MessageTicket),
+}
+
+/// How a turn begins.
+#[allow(clippy::large_enum_variant)] // Nearly all turns run, and a box would cost each an allocation.
+pub(super) enum TurnStart {
+    Replay(UncommittedOutcome),
+    /// The event was cancelled, or has taken effect already.
+    Gone(UncommittedOutcome),
+    Run(OpenTurn, TurnInput),
+}
+
+/// What the commit needs to know of a turn's event.
+pub(super) enum TurnKind {
+    Write(Option<CallIdentity>),
+    /// With its operation, the state that it has seen, and the version of that.
+    Read(String, Option<Arc<str>>, Version),
+    Timer(Option<Arc<str>>),
+    Send(MessageId, Arc<KeySend>),
+    Message(MessageTicket, MarkRow),
+}
+
+/// A turn between its start and its commit.
+pub(super) struct OpenTurn {
+    key: Arc<str>,
+    id: RequestId,
+    pub(super) kind: TurnKind,
+}
+
+impl HeldPartition {
+    /// Changes nothing. The input gets its `attempt` from `count_attempt`.
+    pub(super) fn start_turn(
+        &self,
+        grant: &Grant,
+        key: Arc<str>,
+        command: TurnCommand,
+        now: Time,
+        rng: &RandomSource,
+    ) -> Result<TurnStart, ServiceError> {
+        let version = self.data.version();
+        let gone = TurnStart::Gone(UncommittedOutcome::empty(version));
+        let mut entry = self.data.entry(&key);
+
+        let (id, kind, event) = match command {
+            TurnCommand::Write(request, headers) => {
+                let identity = CallIdentity::of(&request).map(|identity| identity.with_headers(&headers));
+                if guard::holds(Guard::ReplayReplies)
+                    && let Some(call) = &identity
+                    && let Some(recorded) = self.data.replies.look_up(call)?
+                {
+                    let outcome = recorded.clone().map(Bytes::from).map_err(|rejection| *rejection);
+                    return Ok(TurnStart::Replay(UncommittedOutcome { outcome, version }));
+                }
+
+                let id = identity.map_or_else(|| RequestId::generate(rng), |call| call.dedup.id);
+                (id, TurnKind::Write(identity), TurnEvent::Call(request, headers))
+            }
+            TurnCommand::Read(request, headers) => {
+                let id = request.once.map_or_else(|| RequestId::generate(rng), |dedup| dedup.id);
+                let kind = TurnKind::Read(request.operation.clone(), entry.state.clone(), version);
+
+                (id, kind, TurnEvent::Call(request, headers))
+            }
+            TurnCommand::Due(DueKind::Timer, _) => {
+                let is_due = |timer: &Timer| timer.due_at <= now || !guard::holds(Guard::TimerRecheck);
+                let Some(Timer { name, identity, .. }) = entry.timers.earliest().cloned().filter(is_due) else {
+                    return Ok(gone);
+                };
+
+                entry.timers.cancel(name.as_deref());
+                (identity.turn_id(grant, name.as_deref()), TurnKind::Timer(name.clone()), TurnEvent::Timer(name))
+            }
+            TurnCommand::Due(DueKind::Send, remaining) => {
+                let Some((position, send)) = self.data.sends.next_for(&key) else {
+                    return Ok(gone);
+                };
+
+                (send.id, TurnKind::Send(position, Arc::clone(&send)), TurnEvent::Send(send, remaining))
+            }
+            TurnCommand::Message(ticket) => {
+                let message = self.offered_message(ticket)?;
+                let Some(mark) = self.mark_for(message) else { return Ok(gone) };
+
+                let id = ids::message_turn_id(message, self.origin_id(grant));
+                (id, TurnKind::Message(ticket, mark), TurnEvent::Message(Arc::clone(message)))
+            }
+        };
+
+        let timer = entry.timers.unnamed_delay(now);
+        let named_timers = entry.timers.named_delays(now);
+        let input = TurnInput { key: Arc::clone(&key), id, attempt: 0, state: entry.state, timer, named_timers, event };
+
+        Ok(TurnStart::Run(OpenTurn { key, id, kind }, input))
+    }
+
+    /// Records that the turn is being passed to the handler. Returns the number of this attempt, from 1.
+    pub(super) fn count_attempt(&mut self, turn: &OpenTurn) -> u32 {
+        match turn.kind {
+            TurnKind::Write(_) | TurnKind::Read(..) => self.attempts.start(turn.id),
+            TurnKind::Timer(_) => self.data.timers.start_turn(&turn.key),
+            TurnKind::Send(..) => self.data.sends.due.start_turn(&turn.key),
+            TurnKind::Message(ticket, _) => ticket.attempt,
+        }
+    }
+
+    /// Takes back an attempt that did not reach the handler after all.
+    pub(super) fn undo_attempt(&mut self, turn: &OpenTurn) {
+        match turn.kind {
+            TurnKind::Write(_) | TurnKind::Read(..) => self.attempts.undo(turn.id),
+            TurnKind::Timer(_) => self.data.timers.undo_turn(&turn.key),
+            TurnKind::Send(..) => self.data.sends.due.undo_turn(&turn.key),
+            TurnKind::Message(..) => {}
+        }
+    }
+
+    /// # Errors
+    /// Nothing was changed: ownership or the message's attempt has ended, or the change exceeds a limit.
+    pub(super) fn commit_turn(
+        &mut self,
+        grant: &Grant,
+        turn: &OpenTurn,
+        change: FinishedTurn,
+        limits: &CommitLimits<'_>,
+    ) -> Result<Commit, ServiceError> {
+        if let TurnKind::Message(ticket, _) = turn.kind {
+            self.offered_message(ticket)?;
+        }
+
+        let commit = match turn.kind {
+            TurnKind::Read(.., version) => Commit::unchanged(version),
+            _ => self.commit(grant, change, limits)?,
+        };
+
+        self.attempts.finish(turn.id);
+        Ok(commit)
+    }
+}
+
+impl OpenTurn {
+    /// The turn's ID if a restore would repeat the turn. Its timers and sends then take their IDs from it.
+    pub(super) fn repeatable_id(&self) -> Option<RequestId> {
+        let is_call = matches!(self.kind, TurnKind::Write(_) | TurnKind::Read(..));
+
+        (!is_call).then_some(self.id)
+    }
+
+    /// The turn's outcome, and the change that commits it. The reply to a caller's ID is retained for `dedup_window`.
+    ///
+    /// # Errors
+    /// The turn has failed, and nothing of it is recorded.
+    pub(super) fn decide(
+        &self,
+        result: Result<TurnOutput, ServiceError>,
+        dedup_window: Duration,
+    ) -> Result<(TurnOutcome, FinishedTurn), ServiceError> {
+        let (outcome, effects) = match (result, &self.kind) {
+            (Ok(output), TurnKind::Write(_) | TurnKind::Read(..)) => (Ok(output.reply), output.effects),
+            (Ok(output), _) => (Ok(Bytes::new()), output.effects),
+            (Err(error), TurnKind::Read(..)) => (Err(error), TurnEffects::default()),
+            (Err(error), TurnKind::Write(_)) if is_rejection(&error) => (Err(error), TurnEffects::default()),
+            (Err(failure), _) => return Err(failure),
+        };
+
+        let mut change = FinishedTurn::new(Arc::clone(&self.key), effects);
+        let effects = &mut change.effects;
+
+        match &self.kind {
+            TurnKind::Write(identity) => change.reply = identity.map(|call| call.reply_row(&outcome, dedup_window)),
+            TurnKind::Read(operation, state, _) if has_effect(effects, state.as_deref()) => {
+                return Err(ServiceError::internal(format!(
+                    "nothing was changed: '{operation}' is declared as a read, but tried to change the state or timer, \
+                     or to publish or send"
+                )));
+            }
+            TurnKind::Read(..) => {}
+            TurnKind::Timer(name) => {
+                ids::identify_by_content(self.id, &self.key, &mut effects.messages);
+
+                if effects.timers.iter().all(|update| update.name != *name) {
+                    effects.timers.push(TimerUpdate::new(name.as_deref(), None));
+                }
+            }
+            TurnKind::Send(position, send) => {
+                ids::identify_by_content(self.id, &self.key, &mut effects.messages);
+                effects.finished_send = Some((*position, Arc::clone(send)));
+            }
+            TurnKind::Message(_, mark) => {
+                ids::identify_by_position(self.id, &mut effects.messages);
+                change.mark = Some(*mark);
+            }
+        }
+
+        Ok((outcome, change))
+    }
+}
+
+/// Whether the error is the handler's decision on the call, as opposed to a failure that a retry might not meet.
+pub(super) fn is_rejection(error: &ServiceError) -> bool {
+    ErrorCode::named(&error.code).is_none_or(|code| code.executed() == Executed::No)
+}

@@ -122,13 +122,14 @@ impl TurnExecutor {
         }
 
         input.attempt = self.store.owned(grant)?.count_attempt(&turn);
+        let is_first_attempt = input.attempt == 1;
         let running = self.recent_turns.begin(&input);
 
         let take_back = |running: RunningTurn<'_>, error| {
             running.discard();
             self.store.slot(grant.partition).lock().undo_attempt(&turn);
 
-            Err(error)
+            Err(turn.explain(error, !is_first_attempt))
         };
 
         let finished = match self.handler.run(input).await {
@@ -144,7 +145,7 @@ impl TurnExecutor {
         }
 
         running.end(error_code_of(&finished));
-        finished
+        finished.map_err(|error| turn.explain(error, true))
     }
 
     pub(super) fn start_turn(

@@ -20,6 +20,7 @@ use super::handler::{TurnEvent, TurnInput, TurnOutput};
 use super::held::{HeldPartition, MessageTicket};
 use super::turn::{TimerUpdate, TurnEffects};
 use super::validation::has_effect;
+use crate::rpc::Rejection;
 use crate::service::{CallerHeaders, Grant, Request, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Time, Version};
@@ -192,6 +193,18 @@ impl OpenTurn {
         let is_call = matches!(self.kind, TurnKind::Write(_) | TurnKind::Read(..));
 
         (!is_call).then_some(self.id)
+    }
+
+    /// Tells the caller of a failed write if the handler may have seen it. `has_run` is what this owner knows. A call
+    /// that the ring repeats until its deadline can also have run at a previous owner.
+    pub(super) fn explain(&self, mut error: ServiceError, has_run: bool) -> ServiceError {
+        if let TurnKind::Write(identity) = self.kind
+            && (has_run || identity.is_some() && Rejection::of(&error).is_deferred())
+        {
+            Rejection::mark_handler_ran(&mut error);
+        }
+
+        error
     }
 
     /// The turn's outcome, and the change that commits it. The reply to a caller's ID is retained for `dedup_window`.

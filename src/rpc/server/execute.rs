@@ -419,7 +419,8 @@ impl Server {
 
         let mut outcome = match finished {
             None if cutoff.is_some() => {
-                Err(Refusal::out_of_time("too little time was left after the wait for the key"))
+                let reason = "too little time was left after the wait for the key";
+                Err(Refusal::out_of_time(reason, !self.parts.service.only_reads(operation_name)))
             }
             finished => finished_within(limit, finished),
         };

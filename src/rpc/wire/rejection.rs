@@ -11,6 +11,10 @@ use crate::types::{ErrorCode, NOT_EXECUTED, OUTCOME_UNKNOWN};
 const FINAL_SUFFIX: &str = "; no other attempt was or will be executed";
 /// Ends the message of a request that the owner should repeat. It is removed before the error leaves the node.
 const DEFERRED_SUFFIX: &str = "\0deferred";
+/// Replaces the advice in the error of a stateful call that a handler may have seen. It must stay one clause, because
+/// `cause` removes only the last.
+const HANDLER_RAN_SUFFIX: &str = "; nothing was committed, but the handler may have run, so a retry needs the same \
+                                  Idempotency-Key to keep its id";
 /// Part of the message for a cache command that the owner cannot decode.
 pub(crate) const UNKNOWN_COMMAND: &str = "unknown operation";
 /// The verdict and advice for an invalidation that failed on only some partitions.
@@ -65,6 +69,23 @@ impl<'a> Rejection<'a> {
         if let Some(message) = error.message.strip_suffix(FINAL_SUFFIX) {
             error.message.truncate(message.len());
         }
+    }
+
+    /// Corrects the advice of an error that says "not executed". The ring has indeed committed nothing, but a handler
+    /// can have effects of its own, which it deduplicates by the turn's ID.
+    pub(crate) fn mark_handler_ran(error: &mut ServiceError) {
+        let message = &error.message;
+        if after_leading(message, NOT_EXECUTED).is_none() || message.contains(HANDLER_RAN_SUFFIX) {
+            return;
+        }
+
+        let (message, deferral) = match message.strip_suffix(DEFERRED_SUFFIX) {
+            Some(message) => (message, DEFERRED_SUFFIX),
+            None => (&message[..], ""),
+        };
+        let cause = message.strip_suffix("; safe to retry").unwrap_or(message);
+
+        error.message = [cause, HANDLER_RAN_SUFFIX, deferral].concat();
     }
 
     /// Asks this node's server to repeat the request until its deadline. The request must have changed nothing.
@@ -188,6 +209,18 @@ mod tests {
         Rejection::mark_final(&mut error);
         assert_eq!(error.message, "the key exists; no other attempt was or will be executed");
         assert_eq!(Rejection::of(&error).scope(), RejectionScope::AllAttempts);
+    }
+
+    #[test]
+    fn a_handler_that_ran_replaces_only_the_advice_and_only_once() {
+        let mut error = ServiceError::safe_to_retry("no response");
+        Rejection::mark_deferred(&mut error);
+        Rejection::mark_handler_ran(&mut error);
+        Rejection::mark_handler_ran(&mut error);
+
+        assert!(Rejection::take_deferred_mark(&mut error));
+        assert_eq!(error.message, format!("not executed: no response{HANDLER_RAN_SUFFIX}"));
+        assert_eq!(Rejection::of(&error).cause(), "no response");
     }
 
     #[test]

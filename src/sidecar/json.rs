@@ -11,8 +11,8 @@ use serde::Serialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::consumer::StreamMessage;
-use crate::service::{Grant, ServiceError};
+use crate::consumer::{BatchItem, StreamMessage};
+use crate::service::Grant;
 
 pub(super) const BATCH_PATH: &str = "/messages";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -90,19 +90,8 @@ pub(super) fn encode_item(grant: &Grant, message: &StreamMessage) -> Result<Byte
     Ok(json.into())
 }
 
-pub(super) fn encode_batch(items: &[Bytes]) -> Bytes {
-    [&b"["[..], &items.join(&b","[..]), b"]"].concat().into()
-}
+pub(super) fn encode_batch(items: &[BatchItem]) -> Bytes {
+    let items = Vec::from_iter(items.iter().map(|item| &item.json[..]));
 
-/// Splits a stateful worker's response to a batch of `count` messages.
-pub(super) fn decode_batch(body: &Bytes, count: usize) -> Result<Vec<Bytes>, ServiceError> {
-    let reason = match serde_json::from_slice::<Vec<&RawValue>>(without_byte_order_mark(body)) {
-        Ok(results) if results.len() == count => {
-            return Ok(results.iter().map(|result| body.slice_ref(result.get().as_bytes())).collect());
-        }
-        Ok(results) => format!("it has {} results for {count} messages", results.len()),
-        Err(error) => format!("expected a list with one result per message: {:.100}", error.to_string()),
-    };
-
-    Err(ServiceError::internal(format!("nothing was changed: invalid response to POST {BATCH_PATH}: {reason}")))
+    [&b"["[..], &items.join(&b','), b"]"].concat().into()
 }

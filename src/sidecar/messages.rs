@@ -101,19 +101,19 @@ impl WorkerHandler {
         let json = encode_item(grant, message).map_err(ServiceError::internal)?;
         let needs_own_request = message.needs_own_request || attempt.trial.is_suspect();
         let item =
-            BatchItem { sequence: message.sequence, json: json.clone(), grant: Some(grant.clone()), needs_own_request };
+            BatchItem { sequence: message.sequence, key: None, json, grant: Some(grant.clone()), needs_own_request };
 
-        match self.batcher.submit(item, patience, |items| self.send_batch(grant, items)).await? {
+        match self.batcher.submit(item.clone(), patience, |items| self.send_batch(grant, items)).await? {
             BatchOutcome::Finished(_) => Ok(()),
             BatchOutcome::Alone(_request) => {
                 let request = self.service.worker.link.post(BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
-                Box::pin(self.send_alone(attempt, request, encode_batch(&[json]))).await
+                Box::pin(self.send_alone(attempt, request, encode_batch(&[item]))).await
             }
         }
     }
 
     /// The messages have their traces in their own headers.
-    async fn send_batch(&self, grant: &Grant, items: Vec<Bytes>) -> Result<Vec<Bytes>, ServiceError> {
+    async fn send_batch(&self, grant: &Grant, items: Vec<BatchItem>) -> Result<Vec<Bytes>, ServiceError> {
         let request = self.service.worker.link.url.request(Method::POST, BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
         self.exchange(grant, request, encode_batch(&items)).await?;
 

@@ -1,7 +1,7 @@
 //! The parts of a worker's response that reach the caller, and their encoding between sidecars.
 
 use bytes::Bytes;
-use hyper::header::LOCATION;
+use hyper::header::{CONTENT_ENCODING, LOCATION};
 use hyper::{Response, StatusCode};
 
 use super::body_label::BodyLabel;
@@ -83,6 +83,16 @@ pub(super) fn failure_of(response: &Response<Bytes>) -> ServiceError {
     }
 
     error
+}
+
+/// Fails if the sidecar cannot read the body, with the reason.
+pub(super) fn check_uncompressed(response: &Response<Bytes>) -> Result<(), String> {
+    if !response.headers().contains_key(CONTENT_ENCODING) || response.body().is_empty() {
+        return Ok(());
+    }
+
+    let Some(encoding) = BodyLabel::of_http(response.headers()).encoding else { return Ok(()) };
+    Err(format!("it is compressed with {encoding:.64}, despite Accept-Encoding: identity; turn off the compression"))
 }
 
 /// A worker that asks for batches and lacks their route must not turn its whole backlog into dead letters.

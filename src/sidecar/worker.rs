@@ -22,6 +22,7 @@ use super::json::declared_batch_size;
 use super::link::{Survival, WorkerLink};
 use super::pool::{ExchangeError, ExchangeErrorKind, Reuse};
 use super::rejections::Rejections;
+use super::response::check_uncompressed;
 use crate::service::ServiceError;
 use crate::types::{BootClock, Clock};
 
@@ -175,6 +176,8 @@ impl Worker {
         let response = response.map_err(|failed| ProbeError::Down(self.link.describe_check(&failed.reason)))?;
 
         let misconfigured = |reason: &str| ProbeError::Misconfigured(self.link.describe_check(reason));
+        check_uncompressed(&response).map_err(|reason| misconfigured(&reason))?;
+
         let anonymous =
             || misconfigured(&format!("{NO_INSTANCE_HEADER}; add it, or use --state for a stateful worker"));
         let id = instance_id(response.headers()).ok_or_else(anonymous)?.to_vec();

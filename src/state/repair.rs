@@ -19,7 +19,7 @@ use super::transition::{OwnerResult, TurnCommand, TurnStart};
 use super::turn::{TimerUpdate, TurnEffects, Update};
 use super::validation::parse_key;
 use crate::service::{CallerHeaders, Grant, Request, ServiceError};
-use crate::types::NOT_EXECUTED;
+use crate::types::{NOT_EXECUTED, describe_json_error};
 
 impl TurnExecutor {
     /// A repair is a write without the handler. It is deduplicated, because a late duplicate would undo newer turns.
@@ -135,9 +135,12 @@ fn excerpt(body: &[u8]) -> String {
 }
 
 fn plan_replacement(payload: &[u8]) -> Result<TurnOutput, ServiceError> {
-    let invalid = |error| ServiceError::bad_request(format!("{NOT_EXECUTED}: the state is not valid JSON: {error}"));
-
     let text = payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload);
+    let invalid = |error| {
+        let cause = describe_json_error(text, &error);
+        ServiceError::bad_request(format!("{NOT_EXECUTED}: the state is not valid JSON: {cause}"))
+    };
+
     let state = serde_json::from_slice::<&RawValue>(text).map_err(invalid)?.get();
 
     // A script whose filter has found nothing would otherwise erase the state.

@@ -18,8 +18,11 @@ use crate::types::{ErrorCode, lazy_timeout, spawn_boxed};
 
 const FAILED_SEQUENCES_MAX: usize = 16 * 1024;
 
+#[derive(Clone)]
 pub(crate) struct BatchItem {
     pub(crate) sequence: u64,
+    /// If set, the worker may name the item's result by it.
+    pub(crate) key: Option<Arc<str>>,
     pub(crate) json: Bytes,
     /// If set, the item is sent only while this is current.
     pub(crate) grant: Option<Grant>,
@@ -106,7 +109,7 @@ impl Batcher {
         &self,
         item: BatchItem,
         patience: Duration,
-        send: impl FnOnce(Vec<Bytes>) -> F,
+        send: impl FnOnce(Vec<BatchItem>) -> F,
     ) -> Result<BatchOutcome<'_>, ServiceError>
     where
         F: Future<Output = Result<Vec<Bytes>, ServiceError>>,
@@ -159,7 +162,7 @@ impl Batcher {
         &self,
         batch: &Mutex<OpenBatch>,
         patience: Duration,
-        send: impl FnOnce(Vec<Bytes>) -> F,
+        send: impl FnOnce(Vec<BatchItem>) -> F,
     ) -> Option<SemaphorePermit<'_>>
     where
         F: Future<Output = Result<Vec<Bytes>, ServiceError>>,
@@ -176,7 +179,7 @@ impl Batcher {
         None
     }
 
-    async fn exchange<F>(&self, mut members: Vec<BatchMember>, send: impl FnOnce(Vec<Bytes>) -> F)
+    async fn exchange<F>(&self, mut members: Vec<BatchMember>, send: impl FnOnce(Vec<BatchItem>) -> F)
     where
         F: Future<Output = Result<Vec<Bytes>, ServiceError>>,
     {
@@ -195,7 +198,7 @@ impl Batcher {
         }
 
         let mut sent = SentBatch { batcher: self, members: &members, has_failed: true };
-        let response = send(members.iter().map(|member| member.item.json.clone()).collect()).await;
+        let response = send(members.iter().map(|member| member.item.clone()).collect()).await;
         sent.has_failed = response.as_ref().is_err_and(|error| !error.is_retryable());
         drop(sent);
 

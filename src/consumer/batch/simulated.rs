@@ -38,12 +38,15 @@ impl SimulatedBatcher {
         let json = message.payload.clone();
         let item = BatchItem {
             sequence: message.sequence,
+            key: None,
             json: json.clone(),
             grant: None,
             needs_own_request: message.needs_own_request,
         };
 
-        match self.0.submit(item, patience, &worker).await? {
+        let send = |items: Vec<BatchItem>| worker(items.into_iter().map(|item| item.json).collect());
+
+        match self.0.submit(item, patience, send).await? {
             BatchOutcome::Finished(_) => Ok(()),
             BatchOutcome::Alone(_request) => worker(vec![json]).await.map(drop),
         }

@@ -18,7 +18,7 @@ use crate::sidecar::json::{push_body, push_field, push_message, without_byte_ord
 use crate::state::{
     OutgoingMessage, RequestedSend, TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update,
 };
-use crate::types::SharedSort;
+use crate::types::{SharedSort, describe_json_error};
 
 /// Room for the field names, the ID, the timer and a message's details.
 const REQUEST_OVERHEAD_BYTES: usize = 320;
@@ -163,6 +163,8 @@ struct TurnResponse<'a> {
     /// In seconds.
     #[serde(deserialize_with = "present")]
     timers: Option<Option<BTreeMap<String, Option<f64>>>>,
+    /// Repeats that of the turn.
+    key: Option<String>,
 }
 
 #[derive(PartialEq, Eq, Deserialize)]
@@ -226,7 +228,7 @@ fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(des
 }
 
 /// Serde would also accept an array, and assign its elements to the fields in order.
-fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
+pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
     let json = without_byte_order_mark(json).trim_ascii();
 
     if !json.starts_with(b"{") {
@@ -234,19 +236,30 @@ fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
         return Err(format!("'{}' is not a JSON object", start.escape_debug()));
     }
 
-    serde_json::from_slice(json).map_err(|error| format!("{:.300}", error.to_string()))
+    serde_json::from_slice(json).map_err(|error| format!("{:.300}", describe_syntax_error(json, &error)))
 }
 
-/// Decodes the body of a 2xx response.
+/// Names a common mistake, such as the `NaN` of Python's encoder. An error about a field keeps that field's name.
+pub(super) fn describe_syntax_error(json: &[u8], error: &serde_json::Error) -> String {
+    if error.is_data() { error.to_string() } else { describe_json_error(json, error) }
+}
+
+/// Decodes the body of a 2xx response to a turn of `key`.
 ///
 /// # Errors
 /// The reason that it is invalid.
-pub(super) fn decode_response(body: &[u8], nulls: Nulls) -> Result<TurnResult, String> {
+pub(super) fn decode_response(body: &[u8], key: &str, nulls: Nulls) -> Result<TurnResult, String> {
     // Frameworks send these for a handler that returns nothing.
     let response = match body.trim_ascii() {
         b"" | b"null" => TurnResponse::default(),
         _ => parse_object(body)?,
     };
+
+    if let Some(other) = response.key.as_deref().filter(|other| *other != key) {
+        return Err(format!(
+            r#""key" is '{other:.64}', but the turn is for '{key:.64}'; use "send" to reach another key"#
+        ));
+    }
 
     let state = response.state.map(|state| (state.get() != "null").then(|| Arc::from(state.get())));
     let clears_state = response.clear.contains(&ClearedField::State);
@@ -366,7 +379,7 @@ mod tests {
     use crate::types::RequestId;
 
     fn decode(body: &[u8]) -> Result<TurnOutput, String> {
-        decode_response(body, Nulls::Delete).map(|result| result.output)
+        decode_response(body, "k", Nulls::Delete).map(|result| result.output)
     }
 
     fn call_request(key: &str, state: Option<&str>, payload: &[u8]) -> (String, Bytes) {
@@ -418,7 +431,9 @@ mod tests {
 
     #[test]
     fn omitted_fields_change_nothing_and_null_clears() {
-        for body in ["", "null\n", "{}", r#"{"publish":null,"reply":null,"send":null,"timers":{"a":null}}"#] {
+        for body in
+            ["", "null\n", "{}", r#"{"key":"k"}"#, r#"{"publish":null,"reply":null,"send":null,"timers":{"a":null}}"#]
+        {
             let TurnOutput { reply, effects } = decode(body.as_bytes()).unwrap();
             assert_eq!((&reply[..], effects.state, effects.timers), (&b"null"[..], Update::Keep, vec![]), "{body}");
         }
@@ -436,7 +451,7 @@ mod tests {
     #[test]
     fn a_worker_that_ignores_nulls_deletes_only_with_clear() {
         let updates = |body: &str, nulls| {
-            let effects = decode_response(body.as_bytes(), nulls).unwrap().output.effects;
+            let effects = decode_response(body.as_bytes(), "k", nulls).unwrap().output.effects;
             (effects.state, effects.timers)
         };
 
@@ -481,7 +496,9 @@ mod tests {
             (r#"{"send":[{"key":7,"operation":"add"}]}"#, "expected a string"),
             ("[1,2]", "'[1,2]' is not a JSON object"),
             ("OK", "'OK' is not a JSON object"),
-            (r#"{"state":NaN}"#, "expected value"),
+            (r#"{"state":NaN}"#, "NaN at line 1 column 10 is not allowed in JSON"),
+            (r#"{"reply":[-Infinity]}"#, "Infinity at line 1"),
+            (r#"{"key":"other"}"#, "'other', but the turn is for 'k'"),
             (r#"{"state":1,"state":2}"#, "duplicate field `state`"),
             (r#"{"state":{"a":"#, "EOF"),
             (r#"{"timer":"5s"}"#, "expected f64"),

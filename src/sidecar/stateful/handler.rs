@@ -25,7 +25,7 @@ use crate::sidecar::contract::WorkerUrl;
 use crate::sidecar::json::declared_batch_size;
 use crate::sidecar::link::{FailedProbe, SURVIVAL_CHECK_TIMEOUT, Survival, WorkerLink};
 use crate::sidecar::pool::{ExchangeError, ExchangeErrorKind};
-use crate::sidecar::response::failure_of;
+use crate::sidecar::response::{check_uncompressed, failure_of};
 use crate::sidecar::suspects::{Evidence, Trial, Work, isolation_error};
 use crate::sidecar::worker::{ProbeError, WorkerInstance, intern, not_executed};
 use crate::sidecar::{CallLimits, Passthrough};
@@ -149,6 +149,8 @@ impl StatefulWorker {
             _ => ProbeError::Down(self.link.describe_check(&failed.reason)),
         })?;
 
+        check_uncompressed(&response).map_err(|reason| misconfigured(&reason))?;
+
         let offered = OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))?;
         if let Some(batcher) = &self.batcher {
             batcher.declare(declared_batch_size(&offered.batch).map_err(|reason| misconfigured(&reason))?);
@@ -248,11 +250,11 @@ impl StatefulWorker {
         // The worker may just have been replaced by one whose nulls must be ignored, or that has a new operation.
         let is_checked = self.checked_connections.load(Ordering::Acquire) == self.link.pool.connections_opened();
         let nulls = self.known_operations().offered.nulls;
-        let mut result = exchange.result(nulls);
+        let mut result = exchange.result(&input.key, nulls);
 
         let depends_on_health = |result: &TurnResult| deletes_by_null(result, input) || self.sends_unlisted(result);
         if !is_checked && result.as_ref().map_or(true, depends_on_health) {
-            result = exchange.result(Box::pin(self.refresh_operations(input)).await?);
+            result = exchange.result(&input.key, Box::pin(self.refresh_operations(input)).await?);
         }
 
         match passthrough {

@@ -12,7 +12,7 @@ use crate::service::{ResponseHead, ServiceError};
 use crate::sidecar::Passthrough;
 use crate::sidecar::body_label::BodyLabel;
 use crate::sidecar::contract::is_close_delimited;
-use crate::sidecar::response::{failure_of, missing_route};
+use crate::sidecar::response::{check_uncompressed, failure_of, missing_route};
 use crate::sidecar::worker::not_executed;
 use crate::state::{FullReply, TurnEffects, TurnOutput};
 
@@ -39,13 +39,16 @@ impl TurnExchange {
     }
 
     /// Decodes a successful response.
-    pub(super) fn result(&self, nulls: Nulls) -> Result<TurnResult, ServiceError> {
+    pub(super) fn result(&self, key: &str, nulls: Nulls) -> Result<TurnResult, ServiceError> {
         // Any other truncated body is invalid JSON.
         if self.response.body().is_empty() && is_close_delimited(&self.response) {
             return Err(not_executed("the worker closed the connection without a body or Content-Length"));
         }
 
-        decode_response(self.response.body(), nulls).map_err(|reason| {
+        let decoded =
+            check_uncompressed(&self.response).and_then(|()| decode_response(self.response.body(), key, nulls));
+
+        decoded.map_err(|reason| {
             let path = &self.path;
             ServiceError::internal(format!(
                 "nothing was changed: invalid response of the worker to POST {path}: {reason}"

@@ -4,12 +4,14 @@
 //! web page, the cause is more useful: a trailing comma, a comment or an invisible character.
 
 /// Text that is a mistake outside a string, and its name.
-const MISTAKES: [(&str, &str); 10] = [
+const MISTAKES: [(&str, &str); 12] = [
     ("//", "a comment"),
     ("/*", "a comment"),
     ("#", "a comment"),
     ("```", "a Markdown code fence"),
     ("'", "a single quote"),
+    ("NaN", "NaN"),
+    ("Infinity", "Infinity"),
     ("\u{201c}", "a typographic quote"),
     ("\u{a0}", "a no-break space (U+00A0)"),
     ("\u{202f}", "a no-break space (U+202F)"),

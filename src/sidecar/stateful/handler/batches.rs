@@ -1,5 +1,6 @@
 //! Runs the turn of a stream message as an item of `POST /messages`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,9 +11,10 @@ use super::{RESPONSE_MAX_BYTES, StatefulWorker, own_failure};
 use crate::consumer::{BatchItem, BatchOutcome, Batcher, StreamMessage, batch_failure};
 use crate::rpc::TRACE_HEADER;
 use crate::service::ServiceError;
-use crate::sidecar::json::{BATCH_PATH, decode_batch, encode_batch};
+use crate::sidecar::json::{BATCH_PATH, encode_batch};
 use crate::sidecar::pool::ExchangeErrorKind;
-use crate::sidecar::response::check_batch_route;
+use crate::sidecar::response::{check_batch_route, check_uncompressed};
+use crate::sidecar::stateful::batch_results::decode_batch;
 use crate::sidecar::stateful::contract::encode_request;
 use crate::sidecar::stateful::response::TurnExchange;
 use crate::sidecar::worker::not_executed;
@@ -35,19 +37,21 @@ impl StatefulWorker {
         let trial = self.admit(input).await?;
         let (_, json) = encode_request(input, &[]).map_err(ServiceError::internal)?;
         let needs_own_request = message.needs_own_request || trial.is_suspect();
-        let item = BatchItem { sequence: message.sequence, json: json.clone(), grant: None, needs_own_request };
+        let key = Some(Arc::clone(&input.key));
+        let item = BatchItem { sequence: message.sequence, key, json, grant: None, needs_own_request };
 
-        let submitted = batcher.submit(item, patience, |items| self.send_batch(input, items, patience));
+        let submitted = batcher.submit(item.clone(), patience, |items| self.send_batch(input, items, patience));
         let outcome = timeout(remaining(), submitted).await.map_err(|_| batch_failure(&self.describe_timeout()))??;
 
         let result = match outcome {
             BatchOutcome::Finished(result) => result,
             BatchOutcome::Alone(_request) => {
-                let body = encode_batch(&[json]);
+                let items = [item];
+                let body = encode_batch(&items);
                 let sent = Box::pin(timeout(remaining(), self.send_turn(input, trial, BATCH_PATH, &body, patience)));
                 let response = sent.await.map_err(|_| own_failure(input, &self.describe_timeout()))??;
 
-                results_of(response, &body, 1)?.remove(0)
+                results_of(response, &body, &items)?.remove(0)
             }
         };
 
@@ -57,7 +61,7 @@ impl StatefulWorker {
     async fn send_batch(
         &self,
         leader: &TurnInput,
-        items: Vec<Bytes>,
+        items: Vec<BatchItem>,
         patience: Duration,
     ) -> Result<Vec<Bytes>, ServiceError> {
         let body = encode_batch(&items);
@@ -70,16 +74,20 @@ impl StatefulWorker {
         self.check_ready(leader).map_err(|_| not_executed("the worker is down or behind"))?;
 
         match self.link.exchange_repeatable(&self.link.instance(), request, RESPONSE_MAX_BYTES, None).await {
-            Ok(response) => results_of(response, &body, items.len()),
+            Ok(response) => results_of(response, &body, &items),
             Err(error) if error.kind == ExchangeErrorKind::NotSent => Err(not_executed(&error.reason)),
             Err(error) => Err(ServiceError::internal(error.reason)),
         }
     }
 }
 
-fn results_of(response: Response<Bytes>, request: &Bytes, count: usize) -> Result<Vec<Bytes>, ServiceError> {
+fn results_of(response: Response<Bytes>, request: &Bytes, items: &[BatchItem]) -> Result<Vec<Bytes>, ServiceError> {
     if response.status().is_success() {
-        return decode_batch(response.body(), count);
+        let results = check_uncompressed(&response).and_then(|()| decode_batch(response.body(), items));
+
+        return results.map_err(|reason| {
+            ServiceError::internal(format!("nothing was changed: invalid response to POST {BATCH_PATH}: {reason}"))
+        });
     }
 
     check_batch_route(response.status())?;

@@ -1,0 +1,138 @@
+//! Splits a stateful worker's response to a batch, and matches each result with its message. Does no I/O.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::contract::{describe_syntax_error, parse_object};
+use crate::consumer::BatchItem;
+use crate::sidecar::json::without_byte_order_mark;
+
+#[derive(Deserialize)]
+struct KeyField<'a> {
+    #[serde(borrow)]
+    key: Option<ResultKey<'a>>,
+}
+
+/// Serde borrows a `Cow` only if it is not within an `Option`.
+#[derive(Deserialize)]
+struct ResultKey<'a>(#[serde(borrow)] Cow<'a, str>);
+
+/// One result for each item, in the order of the items. Results without keys must be in that order already.
+///
+/// # Errors
+/// The reason that the batch has failed as a whole.
+pub(super) fn decode_batch(body: &Bytes, items: &[BatchItem]) -> Result<Vec<Bytes>, String> {
+    let json = without_byte_order_mark(body);
+    let results: Vec<&RawValue> = serde_json::from_slice(json).map_err(|error| {
+        format!("expected a list with one result per message: {:.100}", describe_syntax_error(json, &error))
+    })?;
+
+    let keys = results.iter().map(|result| key_of(result)).collect::<Result<Vec<_>, _>>()?;
+    let results = Vec::from_iter(results.iter().map(|result| body.slice_ref(result.get().as_bytes())));
+
+    if keys.iter().any(Option::is_some) {
+        return match_by_key(items, &keys, results);
+    }
+
+    if results.len() != items.len() {
+        return Err(format!("it has {} results for {} messages", results.len(), items.len()));
+    }
+
+    Ok(results)
+}
+
+/// A result that is no object has no key. It fails only its own message, unless the others have keys.
+fn key_of(result: &RawValue) -> Result<Option<Cow<'_, str>>, String> {
+    if !result.get().starts_with('{') {
+        return Ok(None);
+    }
+
+    let field: KeyField<'_> =
+        parse_object(result.get().as_bytes()).map_err(|reason| format!(r#"in the "key" of a result: {reason}"#))?;
+
+    Ok(field.key.map(|key| key.0))
+}
+
+fn match_by_key(items: &[BatchItem], keys: &[Option<Cow<'_, str>>], results: Vec<Bytes>) -> Result<Vec<Bytes>, String> {
+    let item_keys = || items.iter().map(|item| item.key.as_deref().unwrap_or_default());
+    let mut by_key: HashMap<&str, Option<Bytes>, foldhash::fast::RandomState> =
+        item_keys().map(|key| (key, None)).collect();
+
+    for (key, result) in keys.iter().zip(results) {
+        let key = key.as_deref().ok_or(r#"only some results have a "key""#)?;
+        let place = by_key.get_mut(key).ok_or_else(|| format!("no message of the batch has the key '{key:.64}'"))?;
+
+        if place.replace(result).is_some() {
+            return Err(format!("the key '{key:.64}' has more than one result"));
+        }
+    }
+
+    let take = |key| by_key.remove(key).flatten().ok_or_else(|| format!("the key '{key:.64}' has no result"));
+    item_keys().map(take).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::{Config, RngSeed};
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn decode(body: &str, keys: &[impl AsRef<str>]) -> Result<Vec<Bytes>, String> {
+        let item = |key: &str| BatchItem {
+            sequence: 1,
+            key: Some(key.into()),
+            json: Bytes::new(),
+            grant: None,
+            needs_own_request: false,
+        };
+
+        decode_batch(&body.to_owned().into(), &Vec::from_iter(keys.iter().map(|key| item(key.as_ref()))))
+    }
+
+    #[test]
+    fn results_without_keys_keep_their_order() {
+        assert_eq!(decode(r#"[{"key":null},null,7]"#, &["a", "b", "c"]).unwrap(), [r#"{"key":null}"#, "null", "7"]);
+    }
+
+    #[test]
+    fn a_batch_fails_unless_each_key_has_exactly_one_result() {
+        for (body, cause) in [
+            (r#"[{"key":"b"}]"#, "the key 'a' has no result"),
+            (r#"[{"key":"a"},{"key":"a"}]"#, "the key 'a' has more than one result"),
+            (r#"[{"key":"a"},{"key":"c"}]"#, "no message of the batch has the key 'c'"),
+            (r#"[{"key":"b"},{}]"#, "only some results"),
+            (r#"[{"key":"b"},null]"#, "only some results"),
+            (r#"[{"key":2},{"key":1}]"#, "expected a string"),
+            ("[{}]", "it has 1 results for 2 messages"),
+            (r#"[{},{"state":NaN}]"#, "NaN at line 1 column 14"),
+        ] {
+            let error = decode(body, &["a", "b"]).unwrap_err();
+            assert!(error.contains(cause), "{body}: {error}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+
+        #[test]
+        fn keyed_results_reach_their_messages_in_any_order(
+            keys in proptest::collection::btree_set(".{1,8}", 1..20).prop_map(Vec::from_iter).prop_shuffle(),
+        ) {
+            let mut sorted = keys.clone();
+            sorted.sort();
+
+            let body = Value::from_iter(sorted.iter().map(|key| json!({ "state": { "key": "other" }, "key": key })));
+            let results = decode(&body.to_string(), &keys).unwrap();
+
+            for (key, result) in keys.iter().zip(results) {
+                prop_assert_eq!(&serde_json::from_slice::<Value>(&result).unwrap()["key"], key);
+            }
+        }
+    }
+}

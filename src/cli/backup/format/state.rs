@@ -251,7 +251,7 @@ impl Record for StateRecord {
                 timers: read_timers(timer_at.map(|at| TimerFields { name: None, at, id: timer_id }), timers, now)?,
             }),
             (Some(key), false, Some(MessageFields { id, subject, headers, body, encoding }), None, None) => {
-                let body = read_bytes("body", body, encoding)?.into();
+                let body = read_body(body, encoding)?;
                 Ok(Self::Message { key: read_key(key)?, id, content: OutgoingMessage { subject, headers, body } })
             }
             (Some(key), false, None, Some(send), None) => {
@@ -329,10 +329,20 @@ fn read_send(
     let peer = from.xor(to).ok_or("field \"send\" needs either \"from\" or \"to\"")?;
     check_key(peer.as_bytes()).map_err(|error| error.message)?;
 
-    let body = read_bytes("body", body, encoding)?.into();
+    let body = read_body(body, encoding)?;
     let id = read_id("id", id)?;
 
     Ok(SendItem { is_outgoing, peer: peer.into(), operation, body, id, position: MessageId::default() })
+}
+
+/// An export writes every body as a string. Any other JSON stands for its own text, and null for an empty body, as in a
+/// worker's response.
+fn read_body(raw: &RawValue, encoding: Option<Encoding>) -> Result<Bytes, String> {
+    match raw.get() {
+        json if json.starts_with('"') || encoding.is_some() => read_bytes("body", raw, encoding).map(Bytes::from),
+        "null" => Ok(Bytes::new()),
+        json => Ok(Bytes::copy_from_slice(json.as_bytes())),
+    }
 }
 
 fn read_key(key: String) -> Result<Bytes, String> {

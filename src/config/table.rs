@@ -228,11 +228,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .help("DURATION", "Time limit for one call, 1s to 1h")
         .described_default("10s, of which HTTP callers wait 5s"),
     Setting::new("pass-status", Worker, Sidecar)
-        .help("BOOL", "Give callers the worker's status and body, instead of 200 or one of the ring's errors")
+        .help(
+            "BOOL",
+            "Give callers the worker's status and body; with --state, only for 2xx and for 4xx other than 429",
+        )
         .kind(Boolean)
         .default("false"),
     Setting::new("pass-headers", Worker, Sidecar)
-        .help("NAMES", "Give callers these headers of the worker's responses")
+        .help("NAMES", "Give callers these headers of the worker's responses, except in the ring's own errors")
         .kind(List)
         .described_default("none"),
     Setting::new("forward-headers", Worker, Sidecar)

@@ -3,13 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
-use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HOST, HeaderName, HeaderValue, RETRY_AFTER, TRANSFER_ENCODING};
 use hyper::http::request::Builder;
 use hyper::{HeaderMap, Method, Response, StatusCode, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::rpc::Rejection;
 use crate::service::{Grant, ServiceError};
 use crate::types::{ErrorCode, RingName};
 
@@ -188,7 +189,7 @@ pub(super) fn with_grant(request: Builder, grant: &Grant) -> Builder {
 }
 
 /// The error that a response other than 2xx stands for.
-pub(super) fn response_error(status: StatusCode, body: &[u8]) -> ServiceError {
+pub(super) fn response_error(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> ServiceError {
     let code = match status.as_u16() {
         404 => ErrorCode::NotFound,
         409 | 412 => ErrorCode::PreconditionFailed,
@@ -207,7 +208,10 @@ pub(super) fn response_error(status: StatusCode, body: &[u8]) -> ServiceError {
     let separator = if text.is_empty() { "" } else { ": " };
     let text = text.replace(char::is_control, " ");
 
-    ServiceError::new(code, format!("the worker responded with {}{kind}{separator}{text}", status.as_u16()))
+    let retry_after = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    let start = Rejection::describe_worker_status(status.as_u16(), retry_after);
+
+    ServiceError::new(code, format!("{start}{kind}{separator}{text}"))
 }
 
 /// The words of an HTML document, such as a framework's error page. `None` for any other text.

@@ -72,8 +72,8 @@ pub(super) fn require_success(response: Response<Bytes>) -> Result<Response<Byte
 /// The error that a response other than 2xx stands for.
 pub(super) fn failure_of(response: &Response<Bytes>) -> ServiceError {
     let is_readable = BodyLabel::of_http(response.headers()).encoding.is_none();
-    let mut error =
-        response_error(response.status(), if is_readable { response.body() } else { b"(a compressed body)" });
+    let body: &[u8] = if is_readable { response.body() } else { b"(a compressed body)" };
+    let mut error = response_error(response.status(), response.headers(), body);
 
     if response.status().is_redirection() {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());

@@ -17,12 +17,12 @@ use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Builder;
 use tokio_util::sync::CancellationToken;
 
-use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited, response_error};
+use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited};
 use super::json::declared_batch_size;
 use super::link::{Survival, WorkerLink};
 use super::pool::{ExchangeError, ExchangeErrorKind, Reuse};
 use super::rejections::Rejections;
-use super::response::check_uncompressed;
+use super::response::{check_uncompressed, failure_of};
 use crate::service::ServiceError;
 use crate::types::{BootClock, Clock};
 
@@ -275,7 +275,7 @@ impl Worker {
             Some(_) => Ok(response),
             None if response.status().is_success() => Err(outcome_unknown(NO_INSTANCE_HEADER)),
             None if Box::pin(self.has_died(&instance)).await => {
-                let reason = response_error(response.status(), response.body()).message;
+                let reason = failure_of(&response).message;
                 Err(outcome_unknown(&format!("{reason}, and has restarted or is unhealthy")))
             }
             // A framework's own error pages lack the header.

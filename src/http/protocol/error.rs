@@ -6,11 +6,11 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use crate::rpc::CallError;
+use crate::rpc::{CallError, Rejection};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, http_status_of};
 
-/// The `Retry-After` value, in seconds.
+/// The `Retry-After` value, in seconds, unless a worker has given its own.
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
 /// An HTTP error response.
@@ -98,8 +98,11 @@ impl IntoResponse for ApiError {
         let mut response = (self.status, Json(body)).into_response();
         response.headers_mut().extend(self.headers);
 
-        if matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
-            response.headers_mut().insert(RETRY_AFTER, RETRY_AFTER_SECONDS);
+        let is_temporary = matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+        let workers_value = Rejection::from_message(&self.message).retry_after().and_then(|value| value.parse().ok());
+
+        if let Some(value) = workers_value.or(is_temporary.then_some(RETRY_AFTER_SECONDS)) {
+            response.headers_mut().insert(RETRY_AFTER, value);
         }
 
         response

@@ -244,9 +244,9 @@ fn error_headers(rejection: &Refusal) -> Headers {
         ("Nats-Service-Error-Code".to_owned(), http_status_of(rejection.code()).to_string()),
     ];
 
-    if rejection.code() == ErrorCode::Overloaded.as_str() {
-        headers.push(("Retry-After".to_owned(), "1".to_owned()));
-    }
+    let own_value = (rejection.code() == ErrorCode::Overloaded.as_str()).then_some("1");
+    let retry_after = Rejection::from_message(rejection.message()).retry_after().or(own_value);
+    headers.extend(retry_after.map(|value| ("Retry-After".to_owned(), value.to_owned())));
 
     headers
 }

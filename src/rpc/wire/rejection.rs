@@ -15,6 +15,9 @@ const DEFERRED_SUFFIX: &str = "\0deferred";
 /// `cause` removes only the last.
 const HANDLER_RAN_SUFFIX: &str = "; nothing was committed, but the handler may have run, so a retry needs the same \
                                   Idempotency-Key to keep its id";
+/// Starts the error for a worker's response. Its status follows, and then its `Retry-After` if it has one.
+const WORKER_STATUS_PREFIX: &str = "the worker responded with ";
+const RETRY_AFTER_INFIX: &str = " (Retry-After: ";
 /// Part of the message for a cache command that the owner cannot decode.
 pub(crate) const UNKNOWN_COMMAND: &str = "unknown operation";
 /// The verdict and advice for an invalidation that failed on only some partitions.
@@ -107,6 +110,26 @@ impl<'a> Rejection<'a> {
         is_deferred
     }
 
+    /// The start of the error for a worker's response, from which any node reads [`Self::retry_after`].
+    #[cfg(feature = "cli")]
+    pub(crate) fn describe_worker_status(status: u16, retry_after: Option<&str>) -> String {
+        match retry_after {
+            Some(value) if is_retry_after(value) => {
+                format!("{WORKER_STATUS_PREFIX}{status}{RETRY_AFTER_INFIX}{value})")
+            }
+            _ => format!("{WORKER_STATUS_PREFIX}{status}"),
+        }
+    }
+
+    /// The `Retry-After` of the worker whose response this error stands for. It is a valid value for a header.
+    pub(crate) fn retry_after(self) -> Option<&'a str> {
+        let from_status = self.message.strip_prefix(WORKER_STATUS_PREFIX)?;
+        let after_status = from_status.trim_start_matches(|character: char| character.is_ascii_digit());
+        let (value, _) = after_status.strip_prefix(RETRY_AFTER_INFIX)?.split_once(')')?;
+
+        is_retry_after(value).then_some(value)
+    }
+
     pub(crate) fn scope(self) -> RejectionScope {
         match self.code {
             // A request ID that belongs to another request was just as invalid for the earlier attempts.
@@ -182,6 +205,11 @@ impl<'a> Rejection<'a> {
     }
 }
 
+/// Whether the text could be a number of seconds or an HTTP date.
+fn is_retry_after(text: &str) -> bool {
+    (1..=40).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b" ,.:-".contains(&byte))
+}
+
 /// The rest of a message that starts with `verdict`.
 fn after_leading<'a>(message: &'a str, verdict: &str) -> Option<&'a str> {
     message.strip_prefix(verdict)?.strip_prefix(": ")
@@ -221,6 +249,21 @@ mod tests {
         assert!(Rejection::take_deferred_mark(&mut error));
         assert_eq!(error.message, format!("not executed: no response{HANDLER_RAN_SUFFIX}"));
         assert_eq!(Rejection::of(&error).cause(), "no response");
+    }
+
+    #[test]
+    fn only_the_header_of_a_worker_sets_retry_after_and_never_its_body() {
+        let read = |header, body: &str| {
+            let message = Rejection::describe_worker_status(429, header) + ": " + body;
+            Rejection::from_message(&message).retry_after().map(str::to_owned)
+        };
+
+        for value in ["3600", "Wed, 21 Oct 2026 07:28:00 GMT"] {
+            assert_eq!(read(Some(value), "slow down (please)").as_deref(), Some(value));
+        }
+
+        assert_eq!(read(None, "the worker responded with 429 (Retry-After: 5)"), None);
+        assert_eq!(read(Some("1) (2"), ""), None);
     }
 
     #[test]

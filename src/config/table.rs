@@ -36,7 +36,9 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .kind(Boolean)
         .default("false"),
     Setting::new("nats-inbox-prefix", Nats, Everywhere).help("SUBJECT", "Prefix of reply subjects").default("_INBOX"),
-    Setting::new("wait", Nats, AnyNode).help("DURATION", "How long to wait for NATS at startup").default("30s"),
+    Setting::new("wait", Nats, AnyNode)
+        .help("DURATION", "How long to wait for NATS, and for a sidecar's worker, to start")
+        .default("30s"),
     Setting::new("kv-replicas", Nats, AnyNode)
         .help("COUNT", "Replicas of the ring's metadata bucket: 1, 3 or 5")
         .kind(Number)

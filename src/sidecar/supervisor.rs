@@ -92,14 +92,22 @@ pub(super) async fn start_worker<F: Future<Output = Result<(), ProbeError>>>(
     loop {
         let result = tokio::select! {
             result = check() => result,
-            reason = exited(process) => return Err(ProbeError::Down(reason)),
+            reason = exited(process) => return Err(ProbeError::Down(format!("{reason}: check the worker and --worker"))),
         };
 
         match result {
             Err(ProbeError::Down(_)) if BootClock.now() < deadline => sleep(STARTUP_PROBE_INTERVAL).await,
+            Err(ProbeError::Down(reason)) => return Err(ProbeError::Down(describe_slow_start(limit, &reason))),
             result => return result,
         }
     }
+}
+
+pub(super) fn describe_slow_start(limit: Duration, reason: &str) -> String {
+    format!(
+        "the worker was not healthy within {limit:?}: {reason}; raise --wait if it starts slowly, and otherwise check \
+         the worker and --worker"
+    )
 }
 
 pub(super) async fn exited(process: &mut Option<WorkerProcess>) -> String {

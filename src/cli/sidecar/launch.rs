@@ -37,6 +37,6 @@ pub(super) fn worker_process(
 pub(super) fn start_error(error: ProbeError) -> CliError {
     match error {
         ProbeError::Misconfigured(reason) => CliError::new(Code::Usage, reason),
-        ProbeError::Down(reason) => CliError::new(Code::GaveUp, format!("{reason}: check the worker and --worker")),
+        ProbeError::Down(reason) => CliError::new(Code::GaveUp, reason),
     }
 }

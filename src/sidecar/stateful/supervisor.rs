@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::handler::{StatefulWorker, WorkerHealth};
 use crate::sidecar::process::WorkerProcess;
-use crate::sidecar::supervisor::{STARTUP_PROBE_INTERVAL, exited, start_worker};
+use crate::sidecar::supervisor::{STARTUP_PROBE_INTERVAL, describe_slow_start, exited, start_worker};
 use crate::sidecar::worker::{PROBE_INTERVAL, ProbeError};
 use crate::types::{BootClock, Clock, Time};
 
@@ -112,7 +112,10 @@ impl StatefulSupervisor {
 
             let limit = if is_starting { self.start_timeout } else { self.worker.limits.timeout + self.worker_timeout };
             if self.process.is_some() && failing_for >= limit {
-                return format!("the worker failed its health checks for {limit:?}: {reason}");
+                return match is_starting {
+                    true => describe_slow_start(limit, &reason),
+                    false => format!("the worker failed its health checks for {limit:?}: {reason}"),
+                };
             }
         }
     }

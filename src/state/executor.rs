@@ -213,7 +213,7 @@ impl TurnExecutor {
             return Ok(());
         }
 
-        let ring = self.ring_with_sends()?;
+        let ring = self.ring_with_sends().map_err(|error| turn.excuse(error))?;
         let cause = repeatable_id.unwrap_or_else(|| RequestId::generate(&self.rng));
         let trace = current_trace();
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::{Checkpoint, LaneId};
-use crate::types::AttemptRecord;
+use crate::types::{AttemptRecord, Time};
 
 /// The buffer that a partition has whatever the others use.
 const BUFFER_MESSAGES: usize = 256;
@@ -305,15 +305,26 @@ impl<T> Scheduler<T> {
         self.busy_lanes.saturating_sub(self.blocked().count())
     }
 
-    /// Describes the oldest blocked message, if there is one.
-    pub(super) fn describe_blockage(&self) -> Option<String> {
-        let oldest = self.blocked().min_by_key(|message| message.sequence)?;
+    /// Describes the oldest message that is blocked or stalled. One that hangs would take long to use up its attempts.
+    pub(super) fn describe_blockage(&self, now: Time) -> Option<String> {
+        let Some(oldest) = self.blocked().min_by_key(|message| message.sequence) else {
+            return self.describe_stall(now);
+        };
         let blocked = self.blocked().count();
 
         Some(match blocked < BUSY_LANES_MAX {
             true => oldest.to_string(),
             false => format!("its intake has stopped at {blocked} blocked keys; the oldest is {oldest}"),
         })
+    }
+
+    fn describe_stall(&self, now: Time) -> Option<String> {
+        // A paused lane keeps its failure, but has no head.
+        let failing = self.lanes.values().filter(|lane| lane.head.is_some()).filter_map(|lane| lane.failure.as_deref());
+        let stalled =
+            failing.filter_map(|message| Some((message.sequence, &message.key, message.attempts.stall_cause(now)?)));
+
+        stalled.min().map(|(sequence, key, cause)| format!("message {sequence} of key '{key:.128}': {cause}"))
     }
 
     /// In no particular order.

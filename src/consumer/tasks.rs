@@ -284,6 +284,7 @@ impl PartitionTasks {
 
     /// Returns the number of keys that have a message and are not blocked.
     fn add_partitions(&self, report: &mut ConsumerReport) -> usize {
+        let now = self.context.clock.now();
         let mut unblocked_keys = 0;
 
         for (partition, running) in self.running().iter() {
@@ -301,7 +302,7 @@ impl PartitionTasks {
                 report.partitions.insert(*partition, lag);
             }
 
-            if let Some(reason) = progress.read_error.clone().or_else(|| progress.scheduler.describe_blockage()) {
+            if let Some(reason) = progress.read_error.clone().or_else(|| progress.scheduler.describe_blockage(now)) {
                 report.stalled.get_or_insert_with(|| format!("partition {partition}: {reason}"));
             }
         }

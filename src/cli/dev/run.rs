@@ -24,18 +24,18 @@ use super::ring_state::{MergedRingState, PolledStatuses};
 use super::screen::{KeyAction, Screen};
 use super::site::DevSite;
 use super::status;
-use super::stream::ConsumedStream;
+use super::stream::{ConsumedStream, flag_values};
 use super::view::ViewState;
 use super::workspace::{DevWorkspace, print};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::BUILD_NOTICE;
 use crate::cli::common::signals::Signals;
 use crate::connect::{ConnectOptions, Connection};
-use crate::types::{BootClock, Clock, NOT_EXECUTED, Time};
+use crate::types::{BootClock, Clock, NOT_EXECUTED, Time, parse_duration};
 
 /// How often the view is redrawn and deadlines are checked.
 const TICK: Duration = Duration::from_millis(200);
-/// Time allowed for the initial nodes to become ready and serve all partitions.
+/// Time allowed for the initial nodes to become ready and serve all partitions. A `--wait` among their flags is added.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of commands awaiting a response.
 const PENDING_MAX: usize = 64;
@@ -58,6 +58,7 @@ struct Dev {
     screen: Option<Screen>,
     pending: Vec<PendingCommand>,
     started: Time,
+    start_timeout: Duration,
     /// Whether the initial nodes have all been ready, with every partition served.
     startup_complete: bool,
     /// Index of the node that key presses apply to.
@@ -158,6 +159,7 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
     let control = ControlServer::open(connection, &ring).await?;
     let env_to_remove = DevWorkspace::env_to_remove(server.is_some());
 
+    let start_timeout = start_timeout(&flags);
     let launch = LaunchConfig {
         program: workspace.program.clone(),
         nats: options.servers.join(","),
@@ -182,10 +184,18 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
         screen: None,
         pending: Vec::new(),
         started: BootClock.now(),
+        start_timeout,
         startup_complete: false,
         selected: 0,
         hints_only: false,
     })
+}
+
+/// A node that is given longer to wait for its worker must not be cut short by `dev`.
+fn start_timeout(flags: &[String]) -> Duration {
+    let wait = flag_values(flags, "--wait").pop().and_then(|text| parse_duration(text).ok());
+
+    START_TIMEOUT.saturating_add(wait.unwrap_or_default())
 }
 
 impl Dev {
@@ -285,11 +295,15 @@ impl Dev {
         if is_ready && self.ring_state.is_complete() && self.survives_a_kill() {
             self.startup_complete = true;
             self.print_hints();
-        } else if self.uptime() > START_TIMEOUT {
+        } else if self.uptime() > self.start_timeout {
             let states: Vec<String> =
                 members.iter().map(|member| format!("{} {}", member.name, member.state.label())).collect();
-            let message =
-                format!("the ring was not ready within {START_TIMEOUT:?}: {}; see {}", states.join(", "), self.logs);
+            let message = format!(
+                "the ring was not ready within {:?}: {}; see {}",
+                self.start_timeout,
+                states.join(", "),
+                self.logs
+            );
             return Err(CliError::new(Code::Internal, message));
         }
 
@@ -493,4 +507,16 @@ fn find_nats_cli() -> Option<&'static str> {
     }
 
     std::path::Path::new(INSTALLED).is_file().then_some(INSTALLED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nodes_get_the_time_that_they_may_wait_for_their_workers() {
+        let seconds = |flags: &str| start_timeout(&Vec::from_iter(flags.split(' ').map(str::to_owned))).as_secs();
+
+        assert_eq!(["--lease 1s", "--wait 2m", "--wait=90s"].map(seconds), [60, 180, 150]);
+    }
 }

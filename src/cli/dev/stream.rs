@@ -46,7 +46,7 @@ impl ConsumedStream {
 }
 
 /// The values of `--name VALUE` and `--name=VALUE`.
-fn flag_values<'a>(flags: &'a [String], name: &str) -> Vec<&'a str> {
+pub(super) fn flag_values<'a>(flags: &'a [String], name: &str) -> Vec<&'a str> {
     let value_at = |(index, word): (usize, &'a String)| match word.strip_prefix(name)? {
         "" => flags.get(index + 1).map(String::as_str),
         rest => rest.strip_prefix('='),

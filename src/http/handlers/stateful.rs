@@ -25,7 +25,7 @@ use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits, WatchLimit, state_json};
 use crate::metrics::Metrics;
 use crate::node::Ring;
-use crate::rpc::{CallError, Rejection};
+use crate::rpc::Rejection;
 use crate::service::{Service, ServiceError};
 use crate::sidecar::Passthrough;
 use crate::state::{self, FULL_REPLIES, FullReply, InternalOperation, StateClient, StateService};
@@ -126,7 +126,7 @@ pub(in crate::http) async fn call(
         None => call.once(),
     };
 
-    let reply = call.await.map_err(|error| call_error(error, state.service.only_reads(operation)))?;
+    let reply = call.await.map_err(|error| call_error(error.into(), state.service.only_reads(operation)))?;
 
     match FullReply::decode(&reply.payload) {
         Some(FullReply { head, body, .. }) => worker_response(head, body),
@@ -164,12 +164,9 @@ fn callers_request_id(
     id.map(Some).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
-fn call_error(error: CallError, is_read: bool) -> ServiceError {
-    let has_timed_out = matches!(error, CallError::Unavailable { .. });
-    let mut error = ServiceError::from(error);
-
-    // The router does not learn that an owner has run the call and then deferred it.
-    if has_timed_out && !is_read {
+fn call_error(mut error: ServiceError, is_read: bool) -> ServiceError {
+    // An owner can run a call and then defer it. Whichever node ends that call at its deadline need not know.
+    if error.code == ErrorCode::Unavailable.as_str() && !is_read {
         Rejection::mark_handler_ran(&mut error);
     }
 

@@ -418,10 +418,7 @@ impl Server {
         }
 
         let mut outcome = match finished {
-            None if cutoff.is_some() => {
-                let reason = "too little time was left after the wait for the key";
-                Err(Refusal::out_of_time(reason, !self.parts.service.only_reads(operation_name)))
-            }
+            None if cutoff.is_some() => Err(cutoff::refusal(may_start && !self.parts.service.only_reads(&operation))),
             finished => finished_within(limit, finished),
         };
 

@@ -42,14 +42,9 @@ impl Refusal {
     }
 
     /// Like `NotExecuted`, but ends the call. A router's retry would have no time for its response, and turn "not
-    /// executed" into "unknown". A write may have been cancelled in its handler, or have been deferred after a run.
-    pub(super) fn out_of_time(reason: &str, is_write: bool) -> Self {
-        let mut error = ServiceError::safe_to_retry(reason);
-        if is_write {
-            Rejection::mark_handler_ran(&mut error);
-        }
-
-        Self::Service(error)
+    /// executed" into "unknown".
+    pub(super) fn out_of_time(reason: &str) -> Self {
+        Self::Service(ServiceError::safe_to_retry(reason))
     }
 
     pub(crate) fn link_saturated() -> Self {

@@ -32,6 +32,7 @@ async fn a_full_partition_rejects_growth_allows_shrinking_and_evicts_nothing() {
 
     let growth = json!({"add": 1, "padding_bytes": 2500});
     assert_fails(fixture.run("key-0", growth.clone()).await, "overloaded", "delete state, or raise the state quota");
+    assert_fails(fixture.run("key-0", growth.clone()).await, "overloaded", "the handler may have run");
     assert_eq!(fixture.run("key-0", json!({"add": 0})).await, Ok(1), "a turn of the same size");
 
     for number in 0..stored {

@@ -1,5 +1,6 @@
 //! The stateful service on in-memory rings. `fixture` has a handler that does whatever its request says.
 
+mod alerts;
 mod fixture;
 mod inspection;
 mod limits;

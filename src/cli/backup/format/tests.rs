@@ -87,6 +87,20 @@ fn the_golden_file_of_state_is_written_as_it_is_read() {
 }
 
 #[test]
+fn the_body_of_a_send_or_message_may_be_json() {
+    let send = |body: &str| format!(r#"{{"key":"a","send":{{"to":"b","operation":"add","body":{body}}}}}"#);
+    let message = |body: &str| format!(r#"{{"key":"a","message":{{"subject":"b","body":{body}}}}}"#);
+    let parse = |line: String| StateRecord::parse(&line, now());
+
+    for (json, text) in [(r#"{"by": 1.10}"#, r#""{\"by\": 1.10}""#), ("7", r#""7""#), ("null", r#""""#)] {
+        assert_eq!(parse(send(json)).unwrap(), parse(send(text)).unwrap());
+        assert_eq!(parse(message(json)).unwrap(), parse(message(text)).unwrap());
+    }
+
+    assert!(parse(send(r#"7,"encoding":"base64""#)).unwrap_err().contains("must be a string"));
+}
+
+#[test]
 fn the_exports_of_0_4_are_read_without_loss() {
     let records = read::<EntryRecord>(CACHE_OF_0_4.as_bytes()).unwrap();
     let entries = Vec::from_iter(records.iter().map(as_exported));

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::rpc::Rejection;
 use crate::rpc::server::Server;
-use crate::service::Request;
+use crate::rpc::server::response::Refusal;
+use crate::service::{Request, ServiceError};
 use crate::types::PartitionId;
 
 /// The time that a request leaves of its caller's, for its commit and its response.
@@ -50,4 +52,15 @@ impl Cutoff {
 
         *needed = if has_finished { (elapsed * 2).min(*needed) } else { (elapsed * 2).max(*needed) };
     }
+}
+
+/// The error of a request that was cut off. A write that `has_started` was cancelled in its handler.
+#[cold]
+pub(super) fn refusal(has_started: bool) -> Refusal {
+    let mut error = ServiceError::safe_to_retry("too little time was left after the wait for the key");
+    if has_started {
+        Rejection::mark_handler_ran(&mut error);
+    }
+
+    Refusal::Service(error)
 }

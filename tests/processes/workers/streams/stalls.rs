@@ -6,13 +6,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::json;
 
+use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsServer;
 use crate::workers::consumer_group::{ConsumerGroup, on_each_server};
 use crate::workers::fake_worker::FakeWorker;
-use crate::workers::fixture::{get, settled};
+use crate::workers::fixture::{LIMIT, get, settled};
 
 on_each_server!(
     a_handler_that_hangs_for_all_keys_raises_an_alert_before_any_key_is_blocked,
+    a_message_that_hangs_on_a_busy_ring_is_reported_before_it_has_used_up_its_attempts,
     the_lag_is_right_or_unknown_while_the_relays_machine_is_down,
 );
 
@@ -28,6 +30,25 @@ async fn a_handler_that_hangs_for_all_keys_raises_an_alert_before_any_key_is_blo
     group.recording.is_repaired.store(true, SeqCst);
     group.handled(1000).await;
     group.billing.wait_for_line("status", "billing: healthy").await;
+}
+
+async fn a_message_that_hangs_on_a_busy_ring_is_reported_before_it_has_used_up_its_attempts(
+    server: fn() -> NatsServer,
+) {
+    let group = ConsumerGroup::unprepared(server(), 1, json!({})).await;
+    let consumer = group.consumer().message_timeout(Duration::from_secs(2)).max_attempts(1000);
+    let ring = group.start("a", consumer).await.unwrap();
+    group.billing.publish("orders.stuck", "hang").await;
+
+    eventually(LIMIT, "the report names the message", || async {
+        group.billing.publish("orders.healthy", "1").await;
+
+        let stalled = ring.consumer_report().unwrap().stalled.unwrap_or_default();
+        stalled.contains("message 1 of key").then_some(()).ok_or(stalled)
+    })
+    .await;
+
+    assert_eq!(ring.consumer_report().unwrap().blocked_keys, 0);
 }
 
 async fn the_lag_is_right_or_unknown_while_the_relays_machine_is_down(server: fn() -> NatsServer) {

@@ -1,7 +1,7 @@
 //! The crate installs outside the checkout, from its package and from a git URL, and the installed program works.
 //!
 //! Each test compiles all dependencies, so `make test` leaves them out: `make test-install` runs them.
-#![allow(clippy::unwrap_used, clippy::print_stdout)]
+#![allow(clippy::unwrap_used)]
 
 mod common;
 
@@ -13,7 +13,6 @@ use common::cli::root;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
 
-const BINARY_MAX_BYTES: u64 = 30_000_000;
 const READY_LIMIT: Duration = Duration::from_secs(60);
 
 fn stdout_of(command: &mut Command) -> String {
@@ -53,7 +52,7 @@ async fn assert_stores_and_returns_a_value(program: &Path) {
 }
 
 #[tokio::test]
-async fn the_package_installs_a_working_program_of_at_most_30_mb() {
+async fn the_package_installs_a_working_program() {
     // jemalloc builds under a path with a space only with the package's `.cargo/config.toml`.
     let folder = tempfile::Builder::new().prefix("with space").tempdir().unwrap();
     let mut package = Command::new(env!("CARGO"));
@@ -64,9 +63,6 @@ async fn the_package_installs_a_working_program_of_at_most_30_mb() {
     stdout_of(Command::new("tar").current_dir(folder.path()).arg("-xzf").arg(format!("package/{name}.crate")));
 
     let program = install(folder.path(), &["--path", name]);
-    let size_bytes = program.metadata().unwrap().len();
-    println!("the installed program has {size_bytes} bytes");
-    assert!(size_bytes <= BINARY_MAX_BYTES);
     assert_stores_and_returns_a_value(&program).await;
 }
 

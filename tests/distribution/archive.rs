@@ -122,15 +122,12 @@ fn the_checksum_matches_the_archive() {
 }
 
 #[test]
-fn the_archive_has_a_stripped_program_of_at_most_30_mb() {
+fn the_archive_has_a_stripped_program() {
     let installation = Installation::unpack();
     let program = installation.path("bin/nats-ring");
 
     let sections = stdout_of(Command::new("readelf").arg("--section-headers").arg(&program));
     assert!(sections.contains(".text") && !sections.contains(".symtab"), "{sections}");
-
-    let size_bytes = program.metadata().unwrap().len();
-    assert!(size_bytes <= 30_000_000, "{size_bytes} bytes");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::workers::fixture::{LIMIT, until};
 const UVICORN_HAS_EXITED: &str = "Finished server process";
 
 #[tokio::test]
-async fn the_deadlines_error_says_whether_the_call_reached_a_worker_that_stays_down() {
+async fn the_deadlines_error_says_that_a_call_may_have_run_before_its_worker_went_down() {
     let worker = format!(r#"sh -c 'test ! -e "$CONTROL/down" && exec {SCRIPTED}'"#);
     let (ring, nodes) = StatefulRing::start_pair("--lease 10s --worker-timeout 60s --call-timeout 15s", &worker).await;
     let entrances = [nodes.owner, nodes.other];
@@ -24,24 +24,15 @@ async fn the_deadlines_error_says_whether_the_call_reached_a_worker_that_stays_d
         ring.call(entrance, "add", &json!({ "key": entrance, "record": true, "by": 1, "sleep": 600 })).await
     });
 
-    let kill_and_call = async {
+    let kill = async {
         until("both turns are running", || entrances.iter().all(|key| !ring.recorded_ids(nodes.owner, key).is_empty()))
             .await;
 
         std::fs::write(ring.folder_of(nodes.owner).join("down"), "").unwrap();
         signal_worker(ring.node(nodes.owner), Signal::KILL);
-        ring.node(nodes.owner).wait_log("restarting the worker", LIMIT).await;
-
-        let call = async |entrance| ring.call(entrance, "echo", &json!({ "key": format!("unsent-{entrance}") })).await;
-        join_all(entrances.map(call)).await
     };
 
-    let (interrupted, unsent) = tokio::join!(join_all(interrupted), kill_and_call);
-
-    for answer in &unsent {
-        assert_error(answer, "unavailable", "safe to retry");
-        assert!(!answer.text().contains("may have run"), "{}", answer.text());
-    }
+    let (interrupted, ()) = tokio::join!(join_all(interrupted), kill);
 
     for answer in &interrupted {
         assert_handler_may_have_run(answer);

@@ -22,7 +22,7 @@ use super::suspects::{COINCIDENCE_TIME, CrashSuspects, Trial};
 use super::worker::WorkerInstance;
 use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
-use crate::service::ServiceError;
+use crate::service::{Grant, ServiceError};
 use crate::types::{BootClock, Clock, ErrorCode, lazy_timeout};
 
 const HEALTH_RESPONSE_MAX_BYTES: usize = 64 * 1024;
@@ -179,7 +179,7 @@ impl WorkerLink {
 
         match (is_same, response.status()) {
             (true, status) if status.is_server_error() => Survival::Unhealthy,
-            (true, StatusCode::TOO_MANY_REQUESTS) => Survival::Slow,
+            (true, StatusCode::TOO_MANY_REQUESTS) if !instance.id.is_empty() => Survival::Slow,
             (true, _) => Survival::Healthy,
             (false, _) if instance_id(response.headers()).is_none() && is_shed(&response) => Survival::Slow,
             (false, _) => Survival::Gone,
@@ -203,8 +203,13 @@ impl WorkerLink {
             }
         };
 
-        // A server that only sheds load, or a proxy whose worker is down, is not making progress.
-        if instance_id(response.headers()).is_some() || !matches!(response.status().as_u16(), 429 | 502..=504) {
+        // A proxy sends 5xx for a worker that is down. A worker that would lose its state may also just shed load.
+        let is_sign_of_life = match instance.id.is_empty() {
+            true => !matches!(response.status().as_u16(), 429 | 502..=504),
+            false => instance_id(response.headers()).is_some() || !response.status().is_server_error(),
+        };
+
+        if is_sign_of_life {
             self.has_responded.store(true, Ordering::Relaxed);
         }
 
@@ -212,12 +217,13 @@ impl WorkerLink {
     }
 
     /// Like `exchange`, for a turn, message or batch, which may run twice. It is sent again if an earlier request may
-    /// have broken its connection. `BadResponse` then means that the worker is still healthy.
+    /// have broken its connection, and the `grants` are still current. `BadResponse` means that the worker is healthy.
     pub(super) async fn exchange_repeatable(
         &self,
         instance: &WorkerInstance,
         request: Request<Full<Bytes>>,
         max_bytes: usize,
+        grants: &[Grant],
         mut trial: Option<&mut Trial<'_>>,
     ) -> Result<Response<Bytes>, ExchangeError> {
         use ExchangeErrorKind::{BadResponse, BrokenAfterReuse, WorkerFailed};
@@ -239,11 +245,17 @@ impl WorkerLink {
             sleep(COINCIDENCE_TIME).await;
             let survival = Box::pin(self.check_survival(instance, SURVIVAL_CHECK_TIMEOUT)).await;
 
-            match (survival, instance.failure(), error.kind) {
-                (Survival::Healthy | Survival::Slow, None, BrokenAfterReuse) => reuse = Reuse::Never,
-                (Survival::Healthy, None, _) => return Err(error),
-                _ => return Err(ExchangeError { kind: WorkerFailed, ..error }),
+            let is_healthy = survival == Survival::Healthy && instance.failure().is_none();
+
+            // A slow check may have waited for a new process, which only a stateful worker can do without hooks.
+            let is_usable =
+                is_healthy || survival == Survival::Slow && instance.id.is_empty() && instance.failure().is_none();
+
+            if error.kind != BrokenAfterReuse || !is_usable || !grants.iter().all(Grant::is_current) {
+                return Err(ExchangeError { kind: if is_healthy { BadResponse } else { WorkerFailed }, ..error });
             }
+
+            reuse = Reuse::Never;
         }
     }
 }

@@ -53,8 +53,15 @@ impl WorkerHandler {
             .header("ring-headers", Vec::from_iter(headers).join("&"))
     }
 
-    async fn exchange(&self, grant: &Grant, request: Builder, body: Bytes) -> Result<(), ServiceError> {
-        let sent = self.service.send_work(grant, request, body, self.message_timeout, true);
+    /// `grants` has those of all messages in the request.
+    async fn exchange(
+        &self,
+        grant: &Grant,
+        grants: &[Grant],
+        request: Builder,
+        body: Bytes,
+    ) -> Result<(), ServiceError> {
+        let sent = self.service.send_work(grant, request, body, self.message_timeout, grants);
         let timed_out =
             |_| ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout));
         let response = timeout(self.message_timeout, sent).await.map_err(timed_out)??;
@@ -76,7 +83,7 @@ impl WorkerHandler {
         }
 
         trial.send_to(Arc::clone(&instance));
-        let result = self.exchange(grant, request, body).await;
+        let result = self.exchange(grant, std::slice::from_ref(grant), request, body).await;
 
         match &result {
             Err(error) if error.code != ErrorCode::Unknown.as_str() => trial.end(Evidence::of(Some(error))),
@@ -115,9 +122,12 @@ impl WorkerHandler {
     /// The messages have their traces in their own headers.
     async fn send_batch(&self, grant: &Grant, items: Vec<BatchItem>) -> Result<Vec<Bytes>, ServiceError> {
         let request = self.service.worker.link.url.request(Method::POST, BATCH_PATH).header(CONTENT_TYPE, JSON_TYPE);
-        self.exchange(grant, request, encode_batch(&items)).await?;
+        let body = encode_batch(&items);
+        let results = vec![Bytes::new(); items.len()];
+        let grants = Vec::from_iter(items.into_iter().filter_map(|item| item.grant));
 
-        Ok(vec![Bytes::new(); items.len()])
+        self.exchange(grant, &grants, request, body).await?;
+        Ok(results)
     }
 }
 

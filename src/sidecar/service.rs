@@ -235,7 +235,7 @@ impl WorkerService {
             return Ok(Response::default());
         }
 
-        let rules = ExchangeRules { max_bytes: SNAPSHOT_MAX_BYTES, time: self.hook_timeout, is_repeatable: false };
+        let rules = ExchangeRules { max_bytes: SNAPSHOT_MAX_BYTES, time: self.hook_timeout, repeatable_under: &[] };
         let mut sent = pin!(self.worker.send(request, body, rules));
 
         for _ in 0..BUSY_HOOK_TIMEOUTS {
@@ -289,12 +289,12 @@ impl WorkerService {
         request: Builder,
         body: Bytes,
         time: Duration,
-        is_repeatable: bool,
+        repeatable_under: &[Grant],
     ) -> Result<Response<Bytes>, ServiceError> {
         self.worker.link.check_backlog()?;
 
         let instance = self.worker.link.instance();
-        let rules = ExchangeRules { max_bytes: self.response_max_bytes, time, is_repeatable };
+        let rules = ExchangeRules { max_bytes: self.response_max_bytes, time, repeatable_under };
         let response = self.worker.send(request, body, rules).await?;
 
         if response.status().is_success() {
@@ -445,7 +445,7 @@ impl Service for WorkerService {
         let call = headers.0.into_iter().fold(call, |call, (name, value)| call.header(name, value));
 
         trial.send_to(self.worker.link.instance());
-        let response = self.send_work(grant, call, request.payload, self.limits.timeout, false).await;
+        let response = self.send_work(grant, call, request.payload, self.limits.timeout, &[]).await;
         trial.end(Evidence::of(response.as_ref().err()));
 
         let response = response?;

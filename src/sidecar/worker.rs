@@ -23,7 +23,7 @@ use super::link::{Survival, WorkerLink};
 use super::pool::{ExchangeError, ExchangeErrorKind, Reuse};
 use super::rejections::Rejections;
 use super::response::{check_uncompressed, failure_of};
-use crate::service::ServiceError;
+use crate::service::{Grant, ServiceError};
 use crate::types::{BootClock, Clock};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -120,12 +120,12 @@ impl Drop for RequestInFlight<'_> {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ExchangeRules {
+pub(super) struct ExchangeRules<'a> {
     pub(super) max_bytes: usize,
     /// How long the caller will wait. The worker may be silent for that long.
     pub(super) time: Duration,
-    /// Whether the request may reach the worker twice, as a message may.
-    pub(super) is_repeatable: bool,
+    /// Empty unless the request may reach the worker twice, as a message may while these grants are current.
+    pub(super) repeatable_under: &'a [Grant],
 }
 
 /// The time since the last successful health check.
@@ -247,7 +247,7 @@ impl Worker {
         &self,
         request: Builder,
         body: Bytes,
-        rules: ExchangeRules,
+        rules: ExchangeRules<'_>,
     ) -> Result<Response<Bytes>, ServiceError> {
         let instance = self.link.instance();
         instance.check()?;
@@ -257,9 +257,9 @@ impl Worker {
         let request = request.body(Full::new(body)).map_err(|error| not_executed(&error.to_string()))?;
 
         let _pending = RequestInFlight::new(&instance, rules.time);
-        let response = match rules.is_repeatable {
-            true => Box::pin(self.link.exchange_repeatable(&instance, request, rules.max_bytes, None)).await,
-            false => self.link.exchange(&instance, request, rules.max_bytes, Reuse::Allowed).await,
+        let response = match rules.repeatable_under {
+            [] => self.link.exchange(&instance, request, rules.max_bytes, Reuse::Allowed).await,
+            grants => Box::pin(self.link.exchange_repeatable(&instance, request, rules.max_bytes, grants, None)).await,
         };
 
         let response = response.map_err(|ExchangeError { reason, kind }| match kind {
@@ -319,7 +319,7 @@ mod tests {
         let worker = Worker::new(url, 1, Duration::from_secs(60), false);
         worker.adopt().await.unwrap();
 
-        let rules = ExchangeRules { max_bytes: 100, time: Duration::from_secs(60), is_repeatable: false };
+        let rules = ExchangeRules { max_bytes: 100, time: Duration::from_secs(60), repeatable_under: &[] };
         let snapshot = || worker.send(worker.link.post("/snapshot"), Bytes::new(), rules);
         assert_eq!(snapshot().await.unwrap().body(), "1234");
         assert_eq!(snapshot().await.unwrap_err().code, "unknown");

@@ -118,18 +118,19 @@ impl TurnExecutor {
 
         if !matches!(turn.kind, TurnKind::Read(..)) {
             check_event(&input.event, &*self.handler)?;
-            durability::admit_write(grant, self.commit_rule, input.bytes(), remaining).await?;
+
+            let admitted = durability::admit_write(grant, self.commit_rule, input.bytes(), remaining).await;
+            admitted.map_err(|error| turn.explain(error, self.has_run(grant, &turn)))?;
         }
 
         input.attempt = self.store.owned(grant)?.count_attempt(&turn);
-        let is_first_attempt = input.attempt == 1;
         let running = self.recent_turns.begin(&input);
 
         let take_back = |running: RunningTurn<'_>, error| {
             running.discard();
             self.store.slot(grant.partition).lock().undo_attempt(&turn);
 
-            Err(turn.explain(error, !is_first_attempt))
+            Err(turn.explain(error, self.has_run(grant, &turn)))
         };
 
         let finished = match self.handler.run(input).await {
@@ -161,6 +162,10 @@ impl TurnExecutor {
         }
 
         Ok(start)
+    }
+
+    fn has_run(&self, grant: &Grant, turn: &OpenTurn) -> bool {
+        self.store.slot(grant.partition).lock().attempts.has_started(turn.id)
     }
 
     /// Commits the turn with this result.

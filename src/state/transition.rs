@@ -74,7 +74,7 @@ pub(super) enum TurnKind {
 /// A turn between its start and its commit.
 pub(super) struct OpenTurn {
     key: Arc<str>,
-    id: RequestId,
+    pub(super) id: RequestId,
     pub(super) kind: TurnKind,
 }
 

@@ -518,7 +518,9 @@ impl Server {
     }
 
     /// Responds to a request without executing it.
-    pub(crate) async fn reject(&self, job: Job, rejection: Refusal) {
+    pub(crate) async fn reject(&self, job: Job, mut rejection: Refusal) {
+        deferral::explain_rejection(&*self.parts.service, &job, &mut rejection);
+
         self.observe_error(&job.answer, &job.request.operation, job.partition, &rejection, Duration::ZERO);
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection), || false).await;
     }

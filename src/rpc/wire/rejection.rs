@@ -251,6 +251,7 @@ mod tests {
         assert_eq!(Rejection::of(&error).cause(), "no response");
     }
 
+    #[cfg(feature = "cli")]
     #[test]
     fn only_the_header_of_a_worker_sets_retry_after_and_never_its_body() {
         let read = |header, body: &str| {

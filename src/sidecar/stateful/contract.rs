@@ -20,6 +20,7 @@ use crate::state::{
 };
 use crate::types::{SharedSort, describe_json_error};
 
+pub(super) const MESSAGE_PATH: &str = "/message";
 /// Room for the field names, the ID, the timer and a message's details.
 const REQUEST_OVERHEAD_BYTES: usize = 320;
 const UNSET_FIELDS_ERROR: &str = "is null, so the worker seems to send its unset fields as null, which would delete \
@@ -108,7 +109,7 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
         }
         TurnEvent::Message(message) => {
             push_message(&mut json, message)?;
-            "/message".to_owned()
+            MESSAGE_PATH.to_owned()
         }
         TurnEvent::Send(send, _) => {
             // A handler for both calls and sends may require the field.

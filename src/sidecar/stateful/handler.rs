@@ -54,7 +54,7 @@ struct KnownOperations {
 pub(super) enum WorkerHealth {
     /// Or only busy: the check timed out or was shed, but the worker is responding to other requests.
     Healthy,
-    /// The worker accepts connections, but has responded to nothing.
+    /// The worker accepts connections, but has finished no request. Its running turns may be the cause.
     Silent(ProbeError),
     Failed(ProbeError),
 }
@@ -112,11 +112,14 @@ impl StatefulWorker {
 
     /// Marks the worker as down, or with `None` as up. Returns whether it was down before.
     pub(super) fn set_failure(&self, reason: Option<String>) -> bool {
+        // Stored first, because the turns that end with the instance look at it.
+        let was_down = std::mem::replace(&mut *self.failure(), reason.clone()).is_some();
+
         if let Some(reason) = &reason {
             self.end_instance(reason);
         }
 
-        std::mem::replace(&mut *self.failure(), reason).is_some()
+        was_down
     }
 
     /// Sends `GET /health`, and adopts the operations in its response.
@@ -128,12 +131,14 @@ impl StatefulWorker {
         let is_congested = self.link.is_busy() || BootClock.now().since(started_at) >= QUEUE_DELAY_MAX;
         self.background_window.adjust(is_congested);
 
+        // A server at its limit sheds the check with the same 503 by which an idle worker says that it is unhealthy.
         let has_timed_out = matches!(response, Err(FailedProbe { is_busy: true, status: None, .. }));
+        let may_be_blocked = has_timed_out || self.link.is_busy() && self.link.has_running_calls();
 
         match self.adopt(response, connections) {
             Ok(_) => WorkerHealth::Healthy,
             Err(_) if self.link.is_busy() && has_responded => WorkerHealth::Healthy,
-            Err(error) if has_timed_out => WorkerHealth::Silent(error),
+            Err(error) if may_be_blocked => WorkerHealth::Silent(error),
             Err(error) => WorkerHealth::Failed(error),
         }
     }
@@ -199,16 +204,28 @@ impl StatefulWorker {
 
         let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
         let response = self.send_turn(input, trial, &path, &body, patience).await?;
-
-        // A worker that is starting or stopping responds with 503, and its proxy with 502.
-        if matches!(response.status().as_u16(), 502 | 503)
-            && is_repeatable_call(input)
-            && Box::pin(self.fails_health_check()).await
-        {
-            return Err(TurnError::Interrupted(not_executed(&failure_of(&response).message)));
-        }
+        self.check_not_stopping(input, &response).await?;
 
         self.read_exchange(input, &TurnExchange::new(path, body.len(), response)).await
+    }
+
+    /// A worker that is starting or stopping responds with 503, and its proxy with 502 or 504. That is no reason to fail
+    /// a call that the ring can repeat, or to count an attempt towards a message's dead letter.
+    async fn check_not_stopping(&self, input: &TurnInput, response: &Response<Bytes>) -> Result<(), TurnError> {
+        let is_message = matches!(input.event, TurnEvent::Message(_));
+        let is_suspicious = match response.status().as_u16() {
+            502 => is_message || is_repeatable_call(input),
+            503 => is_repeatable_call(input),
+            504 => is_message,
+            _ => false,
+        };
+
+        if !is_suspicious || !Box::pin(self.fails_health_check()).await {
+            return Ok(());
+        }
+
+        let error = not_executed(&failure_of(response).message);
+        Err(if is_message { TurnError::Failed(error) } else { TurnError::Interrupted(error) })
     }
 
     fn describe_timeout(&self) -> String {
@@ -307,7 +324,7 @@ impl StatefulWorker {
         let instance = self.link.instance();
         trial.send_to(Arc::clone(&instance));
 
-        match self.link.exchange_repeatable(&instance, request, RESPONSE_MAX_BYTES, Some(&mut trial)).await {
+        match self.link.exchange_repeatable(&instance, request, RESPONSE_MAX_BYTES, &[], Some(&mut trial)).await {
             Ok(response) => {
                 trial.end(Evidence::Survived);
                 Ok(response)
@@ -354,11 +371,11 @@ impl StatefulWorker {
     }
 }
 
-/// While the worker stays healthy, a broken connection counts as a crash only for work that has a victim.
+/// While the worker stays healthy, a broken connection counts as a crash only for work that has had a new victim.
 fn judge_broken_turn(input: &TurnInput, trial: &Trial<'_>, is_healthy: bool, reason: &str) -> (Evidence, TurnError) {
     let is_message = matches!(input.event, TurnEvent::Message(_));
     let broke_alone = is_healthy && trial.broke_alone();
-    let is_harmless = is_healthy && !trial.has_victim();
+    let is_harmless = is_healthy && !trial.take_victim();
 
     if is_harmless && (broke_alone || trial.is_isolated()) {
         return (Evidence::FailedAlone, own_failure(input, reason));

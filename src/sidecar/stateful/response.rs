@@ -7,14 +7,18 @@ use bytes::Bytes;
 use hyper::{Response, StatusCode};
 use serde_json::Value;
 
-use super::contract::{Nulls, TurnResult, decode_response};
+use super::batch_results::decode_batch;
+use super::contract::{MESSAGE_PATH, Nulls, TurnResult, decode_response};
+use crate::consumer::BatchItem;
 use crate::service::{ResponseHead, ServiceError};
 use crate::sidecar::Passthrough;
 use crate::sidecar::body_label::BodyLabel;
 use crate::sidecar::contract::is_close_delimited;
+use crate::sidecar::json::BATCH_PATH;
 use crate::sidecar::response::{check_uncompressed, failure_of, missing_route};
 use crate::sidecar::worker::not_executed;
 use crate::state::{FullReply, TurnEffects, TurnOutput};
+use crate::types::ErrorCode;
 
 /// The worker's response to the request for one turn.
 pub(super) struct TurnExchange {
@@ -45,15 +49,30 @@ impl TurnExchange {
             return Err(not_executed("the worker closed the connection without a body or Content-Length"));
         }
 
-        let decoded =
-            check_uncompressed(&self.response).and_then(|()| decode_response(self.response.body(), key, nulls));
+        self.decode(|body| decode_response(body, key, nulls))
+    }
 
-        decoded.map_err(|reason| {
+    /// Splits a successful response to a batch.
+    pub(super) fn batch_results(&self, items: &[BatchItem]) -> Result<Vec<Bytes>, ServiceError> {
+        self.decode(|body| decode_batch(body, items))
+    }
+
+    fn decode<T>(&self, decode: impl FnOnce(&Bytes) -> Result<T, String>) -> Result<T, ServiceError> {
+        let invalid = |reason| {
             let path = &self.path;
-            ServiceError::internal(format!(
-                "nothing was changed: invalid response of the worker to POST {path}: {reason}"
-            ))
-        })
+            ServiceError::internal(format!("nothing was changed: invalid response to POST {path}: {reason}"))
+        };
+
+        check_uncompressed(&self.response).map_err(|reason| self.blame_setup(invalid(reason)))?;
+        decode(self.response.body()).map_err(invalid)
+    }
+
+    /// For a fault in the worker's setup. It must not turn a whole backlog of messages into dead letters.
+    fn blame_setup(&self, error: ServiceError) -> ServiceError {
+        match self.path.as_str() {
+            MESSAGE_PATH | BATCH_PATH => ServiceError::new(ErrorCode::Unavailable, error.message),
+            _ => error,
+        }
     }
 
     /// Adds the status and headers of a successful response to its reply.
@@ -96,7 +115,7 @@ impl TurnExchange {
 
         if lacks_route(status, response.body(), path) {
             error.message += "; the response comes from the worker's framework";
-            return Err(missing_route(error));
+            return Err(self.blame_setup(missing_route(error)));
         }
 
         if status.is_client_error()

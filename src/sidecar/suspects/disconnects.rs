@@ -34,6 +34,7 @@ impl BrokenRequest {
 struct RecordedDisconnect {
     request: BrokenRequest,
     has_victim: bool,
+    is_counted: bool,
 }
 
 /// Those of work that has not succeeded since.
@@ -46,7 +47,7 @@ impl RecentDisconnects {
             self.0.pop_front();
         }
 
-        self.0.push_back(RecordedDisconnect { request, has_victim: false });
+        self.0.push_back(RecordedDisconnect { request, has_victim: false, is_counted: false });
     }
 
     /// The work was the victim of whatever broke together with it.
@@ -58,8 +59,13 @@ impl RecentDisconnects {
         }
     }
 
-    pub(super) fn has_victim(&self, work: WorkId) -> bool {
-        self.0.iter().any(|recorded| recorded.request.work == work && recorded.has_victim)
+    /// Whether the work has a victim that is not counted yet. One coincidence must not make all later panics crashes.
+    pub(super) fn take_victim(&mut self, work: WorkId) -> bool {
+        let mut of_work = self.0.iter_mut().filter(|recorded| recorded.request.work == work);
+        let Some(harmful) = of_work.find(|recorded| recorded.has_victim && !recorded.is_counted) else { return false };
+
+        harmful.is_counted = true;
+        true
     }
 
     /// Whether no other request broke together with this recorded one. Call it after `COINCIDENCE_TIME`.
@@ -85,9 +91,10 @@ mod tests {
         requests.into_iter().for_each(|request| recent.record(request));
 
         assert_eq!(requests.map(|request| recent.broke_alone(request)), [false, false, true, true]);
-        assert_eq!(requests.map(|request| recent.has_victim(request.work)), [false; 4]);
+        assert_eq!(requests.map(|request| recent.take_victim(request.work)), [false; 4]);
 
         recent.record_survival(requests[1].work);
-        assert_eq!(requests.map(|request| recent.has_victim(request.work)), [true, false, false, false]);
+        assert_eq!(requests.map(|request| recent.take_victim(request.work)), [true, false, false, false]);
+        assert!(!recent.take_victim(requests[0].work), "a victim counts once");
     }
 }

@@ -231,9 +231,9 @@ impl Trial<'_> {
         self.broken.is_some_and(|request| self.suspects.state().disconnects.broke_alone(request))
     }
 
-    /// Whether the work has recently broken the connection of a request that then succeeded.
-    pub(super) fn has_victim(&self) -> bool {
-        self.suspects.state().disconnects.has_victim(self.work)
+    /// Whether the work has broken the connection of a request that then succeeded. Returns true once for each time.
+    pub(super) fn take_victim(&self) -> bool {
+        self.suspects.state().disconnects.take_victim(self.work)
     }
 
     pub(super) fn end(mut self, evidence: Evidence) {

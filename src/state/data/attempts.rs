@@ -33,6 +33,10 @@ impl CallAttempts {
         1
     }
 
+    pub(in crate::state) fn has_started(&self, id: RequestId) -> bool {
+        self.counts.get(&id).is_some_and(|count| *count > 0)
+    }
+
     /// Takes back an attempt that did not start after all.
     pub(in crate::state) fn undo(&mut self, id: RequestId) {
         self.counts.entry(id).and_modify(|count| *count = count.saturating_sub(1));

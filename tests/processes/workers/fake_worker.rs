@@ -52,6 +52,8 @@ pub enum Fault {
     Status(u16),
     /// 429 with this `Retry-After`.
     RateLimit(&'static str),
+    /// 429 from a limiter that runs before `Ring-Instance` is added.
+    Shed,
     Hang,
     NoInstance,
     Oversized,
@@ -174,6 +176,7 @@ fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) 
         Some(Fault::RateLimit(delay)) => {
             (StatusCode::TOO_MANY_REQUESTS, instance, [("retry-after", *delay)], "slow down").into_response()
         }
+        Some(Fault::Shed) => StatusCode::TOO_MANY_REQUESTS.into_response(),
         Some(Fault::Hang) => return (Duration::from_secs(3600), ().into_response()),
         Some(Fault::NoInstance) => "0".into_response(),
         Some(Fault::Oversized) => (instance, vec![b'1'; 1 << 20]).into_response(),

@@ -1,4 +1,6 @@
-//! The `Retry-After` of a worker without state.
+//! A worker without `--state` that limits its rate.
+
+use std::time::Duration;
 
 use super::fake_worker::{FakeWorker, Fault};
 use super::fixture::{WorkerRing, add, settled};
@@ -24,4 +26,26 @@ async fn callers_get_the_workers_retry_after_through_any_node() {
 
     let response = billing.client.request("billing.add", r#"{"key":"a","by":1}"#.into()).await.unwrap();
     assert_eq!(response.headers.unwrap().get("Retry-After").unwrap().as_str(), "3600");
+}
+
+#[tokio::test]
+async fn a_worker_that_sheds_its_calls_and_health_checks_keeps_its_state() {
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    let worker = FakeWorker::start().await;
+
+    let node = billing.sidecar("w1", &worker.url, "--partitions 1 --lease 10s --worker-timeout 3s");
+    settled(&[&node]).await;
+    assert_eq!(add(&node, "a", 7).await.json()["count"], 7);
+
+    worker.state().faults.extend([("/health", Fault::Shed), ("/call/add", Fault::Shed)]);
+
+    // Twice the worker timeout.
+    for _ in 0..60 {
+        assert_eq!(add(&node, "a", 1).await.status, 429);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    worker.state().faults.clear();
+    assert_eq!(add(&node, "a", 1).await.json()["count"], 8);
 }

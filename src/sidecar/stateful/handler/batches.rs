@@ -13,8 +13,7 @@ use crate::rpc::TRACE_HEADER;
 use crate::service::ServiceError;
 use crate::sidecar::json::{BATCH_PATH, encode_batch};
 use crate::sidecar::pool::ExchangeErrorKind;
-use crate::sidecar::response::{check_batch_route, check_uncompressed};
-use crate::sidecar::stateful::batch_results::decode_batch;
+use crate::sidecar::response::check_batch_route;
 use crate::sidecar::stateful::contract::encode_request;
 use crate::sidecar::stateful::response::TurnExchange;
 use crate::sidecar::worker::not_executed;
@@ -50,6 +49,7 @@ impl StatefulWorker {
                 let body = encode_batch(&items);
                 let sent = Box::pin(timeout(remaining(), self.send_turn(input, trial, BATCH_PATH, &body, patience)));
                 let response = sent.await.map_err(|_| own_failure(input, &self.describe_timeout()))??;
+                self.check_not_stopping(input, &response).await?;
 
                 results_of(response, &body, &items)?.remove(0)
             }
@@ -73,7 +73,7 @@ impl StatefulWorker {
         let _permit = self.link.acquire_permit(patience).await?;
         self.check_ready(leader).map_err(|_| not_executed("the worker is down or behind"))?;
 
-        match self.link.exchange_repeatable(&self.link.instance(), request, RESPONSE_MAX_BYTES, None).await {
+        match self.link.exchange_repeatable(&self.link.instance(), request, RESPONSE_MAX_BYTES, &[], None).await {
             Ok(response) => results_of(response, &body, &items),
             Err(error) if error.kind == ExchangeErrorKind::NotSent => Err(not_executed(&error.reason)),
             Err(error) => Err(ServiceError::internal(error.reason)),
@@ -82,14 +82,8 @@ impl StatefulWorker {
 }
 
 fn results_of(response: Response<Bytes>, request: &Bytes, items: &[BatchItem]) -> Result<Vec<Bytes>, ServiceError> {
-    if response.status().is_success() {
-        let results = check_uncompressed(&response).and_then(|()| decode_batch(response.body(), items));
-
-        return results.map_err(|reason| {
-            ServiceError::internal(format!("nothing was changed: invalid response to POST {BATCH_PATH}: {reason}"))
-        });
-    }
-
     check_batch_route(response.status())?;
-    Err(TurnExchange::new(BATCH_PATH.to_owned(), request.len(), response).rejection()?)
+    let exchange = TurnExchange::new(BATCH_PATH.to_owned(), request.len(), response);
+
+    if exchange.is_success() { exchange.batch_results(items) } else { Err(exchange.rejection()?) }
 }

@@ -90,6 +90,8 @@ class Handler(BaseHTTPRequestHandler):
 
         if options.get("disconnect"):
             return None
+        elif "at first" in options and turn["attempt"] <= 2:
+            return options["at first"]["status"], "{}", options["at first"].get("headers")
         elif "result" in options:
             return 200, json.dumps(options["result"])
         elif self.path == "/timer" and turn["state"] == "poison":

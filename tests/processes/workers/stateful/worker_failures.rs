@@ -6,9 +6,8 @@ use serde_json::{Value, json};
 
 use super::examples::require_frameworks;
 use super::failing_handlers::{FASTAPI, build_go_worker};
-use super::fixture::{
-    NodePair, PATIENT, SCRIPTED, StatefulRing, assert_error, assert_handler_may_have_run, signal_worker,
-};
+use super::fixture::{NodePair, PATIENT, SCRIPTED, StatefulRing, assert_handler_may_have_run, signal_worker};
+use super::streams::{ring_with_orders, start_one};
 use crate::common::eventually::eventually;
 use crate::workers::fixture::{LIMIT, until};
 
@@ -89,6 +88,44 @@ async fn a_drain_with_a_healthy_worker_waits_for_a_running_turn() {
     assert_eq!(answer.status, 200, "{}", answer.text());
     assert_eq!(ring.state(nodes.other, "slow").await["balance"], 1);
     assert!(!has_run_a_slow_turn(&ring, nodes.other));
+}
+
+#[tokio::test]
+async fn a_turn_commits_although_the_worker_sheds_its_health_checks_meanwhile() {
+    let ring = StatefulRing::start(1, "--lease 10s --worker-timeout 3s --call-timeout 60s", SCRIPTED).await;
+    let slow_call = json!({ "key": "slow", "record": true, "by": 1, "sleep": 8 });
+
+    let shed = async {
+        until("the turn is running", || !ring.recorded_ids("w1", "slow").is_empty()).await;
+        std::fs::write(ring.folder_of("w1").join("down"), "").unwrap();
+    };
+
+    let (answer, ()) = tokio::join!(ring.call("w1", "add", &slow_call), shed);
+    assert_eq!(answer.status, 200, "{}", answer.text());
+}
+
+#[tokio::test]
+async fn a_missing_route_compression_or_a_proxy_without_its_worker_makes_no_dead_letter() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+    start_one(&mut ring, "--dead-letter dead.x --max-attempts 1").await;
+    std::fs::write(ring.folder_of("w1").join("down"), "").unwrap();
+
+    let faults = [
+        ("unrouted", json!({ "status": 405 })),
+        ("compressed", json!({ "status": 200, "headers": { "Content-Encoding": "gzip" } })),
+        ("proxied", json!({ "status": 502 })),
+    ];
+
+    for (key, fault) in &faults {
+        ring.billing.publish(&format!("orders.{key}"), &json!({ "at first": fault, "by": 1 }).to_string()).await;
+    }
+
+    for (key, _) in faults {
+        ring.wait_for_state("w1", key, json!(1)).await;
+    }
+
+    assert_eq!(ring.billing.stored_count("DEAD").await, 0);
 }
 
 /// Lets a call of each key panic ten times, all keys at once. Then deploys a fix, and retries each call once.

@@ -188,6 +188,14 @@ pub(super) fn with_grant(request: Builder, grant: &Grant) -> Builder {
         .header(TOKEN_HEADER, grant.token.to_string())
 }
 
+pub(super) fn not_executed(reason: &str) -> ServiceError {
+    ServiceError::safe_to_retry(reason)
+}
+
+pub(super) fn outcome_unknown(reason: &str) -> ServiceError {
+    ServiceError::outcome_unknown(format!("{reason}; the worker may have executed the request"))
+}
+
 /// The error that a response other than 2xx stands for.
 pub(super) fn response_error(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> ServiceError {
     let code = match status.as_u16() {

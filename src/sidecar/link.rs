@@ -16,10 +16,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 
 use super::contract::{WorkerUrl, instance_id};
+use super::instance::WorkerInstance;
 use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
 use super::response::failure_of;
 use super::suspects::{COINCIDENCE_TIME, CrashSuspects, Trial};
-use super::worker::WorkerInstance;
 use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::{Grant, ServiceError};

@@ -11,12 +11,12 @@ use hyper::http::request::Builder;
 use tokio::time::timeout;
 
 use super::body_label::BodyLabel;
-use super::contract::{KEY_HEADER, WorkerHook, escape};
+use super::contract::{KEY_HEADER, WorkerHook, escape, not_executed};
+use super::instance::WorkerInstance;
 use super::json::{BATCH_PATH, encode_batch, encode_item};
 use super::response::{check_batch_route, require_success};
 use super::service::WorkerService;
 use super::suspects::{Evidence, Trial, Work, isolation_error};
-use super::worker::{WorkerInstance, not_executed};
 use crate::consumer::{BatchItem, BatchOutcome, Batcher, Handler, StreamMessage, StreamOptions};
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::{BootClock, Clock, ErrorCode};

@@ -5,9 +5,8 @@ use hyper::header::{CONTENT_ENCODING, LOCATION};
 use hyper::{Response, StatusCode};
 
 use super::body_label::BodyLabel;
-use super::contract::{instance_id, response_error};
+use super::contract::{instance_id, outcome_unknown, response_error};
 use super::settings::Passthrough;
-use super::worker::outcome_unknown;
 use crate::rpc::envelope;
 use crate::service::{ResponseHead, ServiceError};
 use crate::types::ErrorCode;

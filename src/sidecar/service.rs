@@ -16,12 +16,14 @@ use serde_json::{Value, json};
 use tokio::sync::{RwLock, Semaphore};
 
 use super::body_label::{BodyLabel, attached_headers};
-use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, instance_id, with_grant};
+use super::contract::{
+    KEY_HEADER, WorkerHook, escape, grant_json, instance_id, not_executed, outcome_unknown, with_grant,
+};
 use super::rejections::{REJECTION_ADVICE, Rejections};
 use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
 use super::suspects::{Evidence, Work, isolation_error};
-use super::worker::{ExchangeRules, PROBE_INTERVAL, ProbeError, Worker, not_executed, outcome_unknown};
+use super::worker::{ExchangeRules, PROBE_INTERVAL, ProbeError, Worker};
 use crate::node::{Phase, Ring};
 use crate::rpc::Headers;
 use crate::service::{

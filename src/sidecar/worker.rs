@@ -1,13 +1,12 @@
 //! Sends requests to a worker that keeps its own state, and decides when it has failed.
 //!
-//! An *instance* is one run of the worker, and names itself in every response. The node's partitions belong to the
-//! instance that the sidecar has *adopted*. Once that has failed, nothing more is sent until the next is adopted.
+//! Its instance names itself in every response. The node's partitions belong to the instance that the sidecar has
+//! *adopted*. Once that has failed, nothing more is sent until the next is adopted.
 //!
 //! A busy worker has failed only if it is silent for longer than its pending requests may take.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,13 +14,12 @@ use http_body_util::Full;
 use hyper::Response;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Builder;
-use tokio_util::sync::CancellationToken;
 
-use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited};
+use super::contract::{WorkerDescription, WorkerUrl, instance_id, is_close_delimited, not_executed, outcome_unknown};
+use super::instance::{RequestInFlight, WorkerInstance};
 use super::json::declared_batch_size;
 use super::link::{Survival, WorkerLink};
 use super::pool::{ExchangeError, ExchangeErrorKind, Reuse};
-use super::rejections::Rejections;
 use super::response::{check_uncompressed, failure_of};
 use crate::service::{Grant, ServiceError};
 use crate::types::{BootClock, Clock};
@@ -38,85 +36,6 @@ pub(crate) enum ProbeError {
     /// Waiting would not help.
     #[error("{0}")]
     Misconfigured(String),
-}
-
-#[derive(Default)]
-pub(super) struct WorkerInstance {
-    /// Empty for a stateful worker.
-    pub(super) id: Vec<u8>,
-    pub(super) operations: Vec<&'static str>,
-    pub(super) hooks: Vec<WorkerHook>,
-    /// 0 if it takes no batches.
-    pub(super) batch_size: usize,
-    /// According to the last health check.
-    is_silent: AtomicBool,
-    /// The number of pending requests with each time limit.
-    pending: Mutex<BTreeMap<Duration, usize>>,
-    rejections: Mutex<Option<Rejections>>,
-    failure: OnceLock<String>,
-    failed: CancellationToken,
-}
-
-impl WorkerInstance {
-    /// Only the first reason is kept.
-    pub(super) fn fail(&self, reason: impl Into<String>) -> &str {
-        let reason = self.failure.get_or_init(|| reason.into());
-        self.failed.cancel();
-        reason
-    }
-
-    pub(super) fn failure(&self) -> Option<&str> {
-        self.failure.get().map(String::as_str)
-    }
-
-    /// Fails with `unavailable` if the instance has failed.
-    pub(super) fn check(&self) -> Result<(), ServiceError> {
-        self.failure().map_or(Ok(()), |reason| Err(not_executed(reason)))
-    }
-
-    pub(super) async fn wait_for_failure(&self) -> &str {
-        self.failed.cancelled().await;
-        self.failure().unwrap_or_default()
-    }
-
-    pub(super) fn is_silent(&self) -> bool {
-        self.is_silent.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_silent(&self, is_silent: bool) {
-        self.is_silent.store(is_silent, Ordering::Relaxed);
-    }
-
-    pub(super) fn rejections(&self) -> MutexGuard<'_, Option<Rejections>> {
-        self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn pending(&self) -> MutexGuard<'_, BTreeMap<Duration, usize>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn longest_pending_limit(&self) -> Duration {
-        self.pending().iter().rfind(|(_, count)| **count > 0).map_or(Duration::ZERO, |(limit, _)| *limit)
-    }
-}
-
-/// Counts a request as pending until it is dropped.
-struct RequestInFlight<'a> {
-    instance: &'a WorkerInstance,
-    time_limit: Duration,
-}
-
-impl<'a> RequestInFlight<'a> {
-    fn new(instance: &'a WorkerInstance, time_limit: Duration) -> Self {
-        *instance.pending().entry(time_limit).or_default() += 1;
-        Self { instance, time_limit }
-    }
-}
-
-impl Drop for RequestInFlight<'_> {
-    fn drop(&mut self) {
-        self.instance.pending().entry(self.time_limit).and_modify(|count| *count -= 1);
-    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -137,14 +56,6 @@ struct Outage {
     unhealthy_for: Duration,
     /// The longest time limit of the requests that may be keeping the worker busy.
     grace: Duration,
-}
-
-pub(super) fn not_executed(reason: &str) -> ServiceError {
-    ServiceError::safe_to_retry(reason)
-}
-
-pub(super) fn outcome_unknown(reason: &str) -> ServiceError {
-    ServiceError::outcome_unknown(format!("{reason}; the worker may have executed the request"))
 }
 
 /// `Service::operations` needs static names. Each distinct name is leaked once, however often the worker restarts.
@@ -188,7 +99,7 @@ impl Worker {
 
         let is_same = id == self.link.instance().id;
         let operations = operations.into_iter().map(intern).collect();
-        let instance = WorkerInstance { id, operations, hooks, batch_size, ..WorkerInstance::default() };
+        let instance = WorkerInstance::new(id, operations, hooks, batch_size);
         self.link.replace_instance(instance);
 
         Ok(is_same)

@@ -13,10 +13,9 @@ use crate::consumer::BatchItem;
 use crate::service::{ResponseHead, ServiceError};
 use crate::sidecar::Passthrough;
 use crate::sidecar::body_label::BodyLabel;
-use crate::sidecar::contract::is_close_delimited;
+use crate::sidecar::contract::{is_close_delimited, not_executed};
 use crate::sidecar::json::BATCH_PATH;
 use crate::sidecar::response::{check_uncompressed, failure_of, missing_route};
-use crate::sidecar::worker::not_executed;
 use crate::state::{FullReply, TurnEffects, TurnOutput};
 use crate::types::ErrorCode;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::policy::{CRASHES_TO_ISOLATE, WorkId, hold_after};
-use crate::sidecar::worker::WorkerInstance;
+use crate::sidecar::instance::WorkerInstance;
 use crate::types::Time;
 
 /// Work can disappear without another attempt, so a count is forgotten this long after its last change.

@@ -17,7 +17,8 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::worker::{WorkerInstance, not_executed};
+use super::contract::not_executed;
+use super::instance::WorkerInstance;
 use crate::node::Ring;
 use crate::rpc::{Bus, Message};
 use crate::service::{BoxError, ServiceError};

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::consumer::StreamMessage;
 use crate::service::ServiceError;
-use crate::sidecar::worker::not_executed;
+use crate::sidecar::contract::not_executed;
 use crate::types::{Backoff, RequestId, Time};
 
 pub(super) const CRASHES_TO_ISOLATE: u32 = 2;

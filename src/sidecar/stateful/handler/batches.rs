@@ -11,12 +11,12 @@ use super::{RESPONSE_MAX_BYTES, StatefulWorker, own_failure};
 use crate::consumer::{BatchItem, BatchOutcome, Batcher, StreamMessage, batch_failure};
 use crate::rpc::TRACE_HEADER;
 use crate::service::ServiceError;
+use crate::sidecar::contract::not_executed;
 use crate::sidecar::json::{BATCH_PATH, encode_batch};
 use crate::sidecar::pool::ExchangeErrorKind;
 use crate::sidecar::response::check_batch_route;
 use crate::sidecar::stateful::contract::encode_request;
 use crate::sidecar::stateful::response::TurnExchange;
-use crate::sidecar::worker::not_executed;
 use crate::state::{TurnError, TurnInput, TurnOutput};
 use crate::types::{BootClock, Clock};
 

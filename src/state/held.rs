@@ -166,8 +166,7 @@ impl HeldPartition {
             return Some(Stall { due_at: Time::ZERO, description: description.to_owned() });
         }
 
-        let mut publishes = self.publish_failures();
-        if let Some((key, cause)) = publishes.find_map(|(key, attempts)| Some((key, attempts.stall_cause(now)?))) {
+        if let Some((key, AttemptRecord { last_error: Some(cause), .. })) = self.publish_failures().next() {
             let description = format!("a message of key '{key:.64}' is not published: {cause}");
             return Some(Stall { due_at: Time::ZERO, description });
         }

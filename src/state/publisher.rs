@@ -25,8 +25,8 @@ use super::held::HeldPartition;
 use super::store::{StateSlot, StateStore};
 use super::subjects::message_id;
 use crate::service::Grant;
+use crate::types::Backoff;
 use crate::types::guard::{self, Guard};
-use crate::types::{AttemptRecord, Backoff, Time};
 
 const BATCH_MESSAGES_MAX: usize = 256;
 const IN_FLIGHT_MIN_BYTES: usize = 4096;
@@ -225,7 +225,6 @@ impl<'a> Publisher<'a> {
     async fn publish_batch(&self, outbox: &Outbox<'_>, batch: Batch, queue: AttemptQueue) -> Vec<Arc<str>> {
         let grant = &outbox.grant;
         let Some((last, _)) = batch.last() else { return Vec::new() };
-        let started_at = self.executor.store.clock.now();
 
         // A published message cannot be taken back, so its turn must survive even a power failure.
         let is_guarded = guard::holds(Guard::PublishAfterCommit);
@@ -240,7 +239,7 @@ impl<'a> Publisher<'a> {
         let publish = |(key, messages)| self.publish_key(outbox, key, messages, &committed, queue);
         let outcomes = join_all(by_key.into_iter().map(publish)).await;
 
-        self.record(grant, outcomes, started_at)
+        self.record(grant, outcomes)
     }
 
     /// Publishes the messages in order, up to the first failure, or until the partition is being released.
@@ -305,7 +304,7 @@ impl<'a> Publisher<'a> {
     }
 
     /// Deletes the stored messages, and returns the keys that have failed.
-    fn record(&self, grant: &Grant, outcomes: Vec<KeyOutcome>, started_at: Time) -> Vec<Arc<str>> {
+    fn record(&self, grant: &Grant, outcomes: Vec<KeyOutcome>) -> Vec<Arc<str>> {
         let TurnExecutor { store, counters, .. } = self.executor;
         let stored = outcomes.iter().flat_map(|outcome| &outcome.stored);
         let deletions = Vec::from_iter(stored.map(|id| Row::Message { id: *id, message: None }));
@@ -323,19 +322,19 @@ impl<'a> Publisher<'a> {
         if !failures.is_empty()
             && let Ok(mut held) = store.owned(grant)
         {
-            record_failures(&mut held, failures, started_at);
+            record_failures(&mut held, failures);
         }
 
         failed_keys
     }
 }
 
-fn record_failures(held: &mut HeldPartition, failures: Vec<FailedPublish>, started_at: Time) {
+fn record_failures(held: &mut HeldPartition, failures: Vec<FailedPublish>) {
     let HeldPartition { data, failed_messages, publish_retry_at, .. } = held;
     failed_messages.retain(|id, _| data.outbox().contains_key(id));
 
     for FailedPublish { id, reason, was_sent } in failures {
-        let attempts = failed_messages.entry(id).or_insert_with(|| AttemptRecord::new(started_at));
+        let attempts = failed_messages.entry(id).or_default();
 
         attempts.record_failure(Some(&reason), *publish_retry_at);
         attempts.runs = attempts.runs.saturating_add(was_sent.into());

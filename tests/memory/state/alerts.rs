@@ -40,13 +40,13 @@ async fn assert_alert_after(expected: Duration, key: &str, script: Value, cause:
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_keeps_failing_is_reported_after_15_seconds() {
+async fn a_failing_timer_or_send_is_reported_after_15_seconds_and_an_unstored_message_after_10() {
     let failing_send = json!({"send": [["target", "run", {"fails": "internal"}]]});
     let unstored_message = json!({"publish": [["unstored.x", ""]]});
 
     assert_alert_after(SECOND * 15, "failing", json!({"timer_ms": 0}), "the timer of key 'failing'").await;
     assert_alert_after(SECOND * 15, "source", failing_send, "to key 'target' keeps failing").await;
-    assert_alert_after(SECOND * 15, "source", unstored_message, "is not published").await;
+    assert_alert_after(SECOND * 10, "source", unstored_message, "is not published").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,9 +6,9 @@
 //! `supervisor` withdraws the node while the worker is down, and restarts it through `process` and `launcher` if the
 //! sidecar started it.
 //!
-//! `stateful` is the alternative for a worker whose state the ring keeps. Both kinds exchange requests with an `instance`
-//! through a `link` and its `pool`, use `suspects` to find the work that crashes a worker, and `json` to encode
-//! messages.
+//! `stateful` is the alternative for a worker whose state the ring keeps. Both kinds exchange requests with an
+//! `instance` through a `link` and its `pool`, use `suspects` to find the work that crashes a worker, and `json` to
+//! encode messages.
 
 mod body_label;
 mod caller;

@@ -89,10 +89,12 @@ pub(super) async fn start_worker<F: Future<Output = Result<(), ProbeError>>>(
     }
 
     let deadline = BootClock.now() + limit;
+    let describe_exit = |reason| ProbeError::Down(format!("{reason}: check the worker and --worker"));
+
     loop {
         let result = tokio::select! {
             result = check() => result,
-            reason = exited(process) => return Err(ProbeError::Down(format!("{reason}: check the worker and --worker"))),
+            reason = exited(process) => return Err(describe_exit(reason)),
         };
 
         match result {

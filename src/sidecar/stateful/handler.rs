@@ -210,8 +210,8 @@ impl StatefulWorker {
         self.read_exchange(input, &TurnExchange::new(path, body.len(), response)).await
     }
 
-    /// A worker that is starting or stopping responds with 503, and its proxy with 502 or 504. That is no reason to fail
-    /// a call that the ring can repeat, or to count an attempt towards a message's dead letter.
+    /// A worker that is starting or stopping responds with 503, and its proxy with 502 or 504. That is no reason to
+    /// fail a call that the ring can repeat, or to count an attempt towards a message's dead letter.
     async fn check_not_stopping(&self, input: &TurnInput, response: &Response<Bytes>) -> Result<(), TurnError> {
         let is_message = matches!(input.event, TurnEvent::Message(_));
         let is_suspicious = match response.status().as_u16() {

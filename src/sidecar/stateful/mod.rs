@@ -1,9 +1,9 @@
 //! A worker whose state the ring keeps (`--state`). It holds nothing itself, so it needs no hooks, and may restart or
 //! run as several processes.
 //!
-//! `contract` encodes a turn as a request, and decodes its result, and `batch_results` those of a batch. `handler` sends
-//! the requests, `response` classifies the worker's responses, and `supervisor` checks the worker's health and restarts
-//! it. `background_window` keeps a burst of timers or sends from filling the worker's queue.
+//! `contract` encodes a turn as a request, and decodes its result, and `batch_results` those of a batch. `handler`
+//! sends the requests, `response` classifies the worker's responses, and `supervisor` checks the worker's health and
+//! restarts it. `background_window` keeps a burst of timers or sends from filling the worker's queue.
 
 mod background_window;
 mod batch_results;

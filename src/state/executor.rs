@@ -136,6 +136,7 @@ impl TurnExecutor {
         let finished = match self.handler.run(input).await {
             Ok(output) => self.check_output(&output).and_then(|()| self.finish_turn(grant, &turn, Ok(output))),
             Err(TurnError::Failed(error)) => self.finish_turn(grant, &turn, Err(error)),
+            Err(TurnError::Invalid(error)) => Err(error),
             Err(TurnError::Interrupted(error)) => Err(deferred(error)),
             Err(TurnError::Withheld(error)) => return take_back(running, error),
             Err(TurnError::NotStarted(error)) => return take_back(running, deferred(error)),

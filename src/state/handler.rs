@@ -113,6 +113,8 @@ pub(crate) struct TurnOutput {
 pub(crate) enum TurnError {
     /// The caller gets this rejection or failure.
     Failed(ServiceError),
+    /// Like `Failed`, for a result that cannot be used. Whatever the code, it is no rejection, and is not recorded.
+    Invalid(ServiceError),
     /// Like `Failed`, but the turn did not reach the handler, and does not count as an attempt.
     Withheld(ServiceError),
     /// The handler went down during the turn. The ring repeats it, and the caller gets this `unavailable` error only at

@@ -170,6 +170,14 @@ fn call_error(mut error: ServiceError, is_read: bool) -> ServiceError {
         Rejection::mark_handler_ran(&mut error);
     }
 
+    // A look at the state proves nothing while the turn is still running.
+    if error.code == ErrorCode::Unknown.as_str() && !is_read {
+        let cause = Rejection::of(&error).cause();
+        let advice = "the turn may have committed or may still be running, so retry only with the same Idempotency-Key";
+
+        error = ServiceError::outcome_unknown(format!("{cause}; {advice}"));
+    }
+
     // A rejection must read the same whichever of the ring's attempts it answers.
     Rejection::remove_final_mark(&mut error);
     error

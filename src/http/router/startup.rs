@@ -32,7 +32,8 @@ impl AppSlot {
 /// wait up to `START_TIMEOUT` for the full API.
 async fn while_starting(State(mut started): State<AppReceiver>, uri: Uri, request: Request) -> Response {
     let not_ready = || {
-        let error = ApiError::new(ErrorCode::NotReady, "this node is still starting: waiting for NATS or for its port");
+        let error =
+            ApiError::new(ErrorCode::NotReady, "this node is still starting: waiting for NATS, its port or its worker");
         error.with("ready", Value::Bool(false)).into_response()
     };
     let has_started = started.borrow().is_some();

@@ -575,6 +575,9 @@ async fn respond_after(
     match tokio::time::timeout(remaining, dependency).await {
         Ok(Ok(())) => result,
         Ok(Err(error)) => Err(Refusal::Service(error)),
+        Err(_) if remaining.is_zero() => Err(Refusal::Unknown(
+            "the owner applied the request, but its execution took until after the deadline".to_owned(),
+        )),
         Err(_) => Err(Refusal::Unknown(
             "the owner applied the request, but a dependency, such as a replica or a database, did not \
              finish before the deadline"

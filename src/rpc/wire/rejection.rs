@@ -74,11 +74,12 @@ impl<'a> Rejection<'a> {
         }
     }
 
-    /// Corrects the advice of an error that says "not executed". The ring has indeed committed nothing, but a handler
+    /// Corrects the advice of an error that denies any effect. The ring has indeed committed nothing, but a handler
     /// can have effects of its own, which it deduplicates by the turn's ID.
     pub(crate) fn mark_handler_ran(error: &mut ServiceError) {
         let message = &error.message;
-        if after_leading(message, NOT_EXECUTED).is_none() || message.contains(HANDLER_RAN_SUFFIX) {
+        let denies_effects = [NOT_EXECUTED, "nothing was changed"].iter().any(|start| message.starts_with(start));
+        if !denies_effects || message.contains(HANDLER_RAN_SUFFIX) {
             return;
         }
 

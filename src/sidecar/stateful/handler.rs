@@ -345,7 +345,7 @@ impl StatefulWorker {
             ExchangeErrorKind::NotSent => (Evidence::None, TurnError::NotStarted(not_executed(reason))),
             ExchangeErrorKind::TooLarge => {
                 let error = ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {reason}"));
-                (Evidence::Survived, TurnError::Failed(error))
+                (Evidence::Survived, TurnError::Invalid(error))
             }
             // As after a timeout, the ring does not repeat a call beside a handler that may still be running.
             ExchangeErrorKind::Abandoned if self.failure().is_some() => {

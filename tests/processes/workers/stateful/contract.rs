@@ -106,6 +106,32 @@ async fn a_bad_or_oversized_response_changes_nothing_and_its_error_names_the_cau
 }
 
 #[tokio::test]
+async fn a_call_with_an_unusable_response_runs_again_with_the_same_id_and_its_error_says_so() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let state = r#"{"state":"FILLER"}"#;
+
+    for (key, text, filler) in [("invalid", "{", 0), ("large", state, 800_000), ("unread", state, 2_000_000)] {
+        let body = json!({ "key": key, "record": true, "text": text, "filler": filler }).to_string();
+
+        for _ in 0..2 {
+            let answer = ring.call_with("w1", "respond", &[("Idempotency-Key", "7")], body.as_bytes()).await;
+            assert!(answer.text().contains("the handler may have run"), "{}", answer.text());
+        }
+
+        let ids = ring.recorded_ids("w1", key);
+        assert!(ids.len() == 2 && ids[0] == ids[1], "{key}: {ids:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_outlasts_its_caller_advises_only_a_retry_with_the_same_key() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let answer = ring.call("w1", "add", &json!({ "key": "a", "by": 1, "sleep": 600 })).await;
+
+    assert_error(&answer, "unknown", "may still be running, so retry only with the same Idempotency-Key");
+}
+
+#[tokio::test]
 async fn a_result_may_repeat_the_key_of_its_turn_but_no_other() {
     let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from ground import MISSED, VALUE, CountedNode, Ground, batch_bodies
+from ground import MISSED, VALUE, CountedNode, Ground, batch_bodies, wait_for
 
 KEYS = [f"key-{number}" for number in range(1, 10_001)]
 PASSES = 5
@@ -101,11 +101,12 @@ def count_setting(name: str) -> dict[str, int]:
         node = CountedNode(ground, *setting.flags(ground.folder))
         node.headers = setting.headers
 
-        # Small batches, so that none runs out of time while valgrind translates the code on a busy machine.
-        if name == "sqlite":
-            node.send_batches(batch_bodies(KEYS, 50, command="get"))
-        else:
-            node.send_batches(batch_bodies(KEYS, 50, command="set", value=VALUE))
+        fields = {"command": "get"} if name == "sqlite" else {"command": "set", "value": VALUE}
+        first_batch, *other_batches = batch_bodies(KEYS, 50, **fields)
+
+        # The first batch can run out of time while valgrind translates the code. Small ones keep the others in time.
+        wait_for("the first batch succeeds", lambda: node.ask("POST", "/v1/batch", first_batch))
+        node.send_batches(other_batches)
 
         idle = node.count(lambda: time.sleep(1), 3)
         idle_rate = median(one.instructions / one.seconds for one in idle)

@@ -60,8 +60,9 @@ impl WorkerHandler {
         grants: &[Grant],
         request: Builder,
         body: Bytes,
+        trial: Option<&mut Trial<'_>>,
     ) -> Result<(), ServiceError> {
-        let sent = self.service.send_work(grant, request, body, self.message_timeout, grants);
+        let sent = self.service.send_work(grant, request, body, self.message_timeout, grants, trial);
         let timed_out =
             |_| ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout));
         let response = timeout(self.message_timeout, sent).await.map_err(timed_out)??;
@@ -83,7 +84,7 @@ impl WorkerHandler {
         }
 
         trial.send_to(Arc::clone(&instance));
-        let result = self.exchange(grant, std::slice::from_ref(grant), request, body).await;
+        let result = self.exchange(grant, std::slice::from_ref(grant), request, body, Some(&mut trial)).await;
 
         match &result {
             Err(error) if error.code != ErrorCode::Unknown.as_str() => trial.end(Evidence::of(Some(error))),
@@ -91,6 +92,12 @@ impl WorkerHandler {
                 trial.end(Evidence::Unanswered);
                 return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
             }
+            // One of the worker's processes may have died. Only isolation can show which message was the cause.
+            Err(error) if trial.has_broken() && !trial.broke_alone() && !trial.is_isolated() => {
+                trial.end(Evidence::Crashed);
+                return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
+            }
+            Err(_) if trial.has_broken() => trial.end(Evidence::FailedAlone),
             // The worker has survived the message, even if it did not respond.
             _ => trial.end(Evidence::Survived),
         }
@@ -126,7 +133,7 @@ impl WorkerHandler {
         let results = vec![Bytes::new(); items.len()];
         let grants = Vec::from_iter(items.into_iter().filter_map(|item| item.grant));
 
-        self.exchange(grant, &grants, request, body).await?;
+        self.exchange(grant, &grants, request, body, None).await?;
         Ok(results)
     }
 }

@@ -228,20 +228,28 @@ impl ConnectionPool {
         std::iter::from_fn(|| idle.pop_back()).find_map(|mut connection| connection.is_reusable().then_some(connection))
     }
 
-    /// Sends the request once. The caller limits the wait; dropping the future closes the connection.
+    /// Sends a request that is harmless to repeat, as it is if a reused connection breaks. The caller limits the wait;
+    /// dropping the future closes the connection.
     pub(super) async fn exchange(
         &self,
         request: Request<Full<Bytes>>,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, ExchangeError> {
         let mut connection = self.connection(Reuse::Allowed).await?;
-        let response = connection.exchange(request, max_bytes).await?;
+        let mut result = connection.exchange(request.clone(), max_bytes).await;
 
+        if result.as_ref().is_err_and(|error| error.kind == ExchangeErrorKind::BrokenAfterReuse) {
+            connection = self.connection(Reuse::Never).await?;
+            result = connection.exchange(request, max_bytes).await;
+        }
+
+        let response = result?;
         self.release(connection, response.status());
+
         Ok(response)
     }
 
-    /// Like `exchange`, but if the future is dropped, the connection stays open until `close_abandoned`. A server with
+    /// Sends a request once. If the future is dropped, the connection stays open until `close_abandoned`. A server with
     /// a queue works through it even after its clients have left, and its responses are then its only sign of life.
     pub(super) async fn exchange_work(
         &self,
@@ -385,6 +393,18 @@ mod tests {
             let (result, ()) = tokio::join!(get(&pool), respond(&listener, &responses).map(drop));
             assert_eq!(result.unwrap_err().kind, ExchangeErrorKind::BadResponse);
         }
+    }
+
+    #[tokio::test]
+    async fn a_harmless_request_is_repeated_if_its_reused_connection_breaks() {
+        let (pool, listener) = listen().await;
+        let calls = async { [get(&pool).await.unwrap(), get(&pool).await.unwrap()] };
+        let responses = async {
+            drop(respond(&listener, &[OK, ""]).await);
+            respond(&listener, &[OK]).await
+        };
+
+        assert_eq!(tokio::join!(calls, responses).0, ["ok", "ok"]);
     }
 
     #[tokio::test]

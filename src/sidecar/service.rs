@@ -22,7 +22,7 @@ use super::contract::{
 use super::rejections::{REJECTION_ADVICE, Rejections};
 use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
-use super::suspects::{Evidence, Work, isolation_error};
+use super::suspects::{Evidence, Trial, Work, isolation_error};
 use super::worker::{ExchangeRules, PROBE_INTERVAL, ProbeError, Worker};
 use crate::node::{Phase, Ring};
 use crate::rpc::Headers;
@@ -238,7 +238,7 @@ impl WorkerService {
         }
 
         let rules = ExchangeRules { max_bytes: SNAPSHOT_MAX_BYTES, time: self.hook_timeout, repeatable_under: &[] };
-        let mut sent = pin!(self.worker.send(request, body, rules));
+        let mut sent = pin!(self.worker.send(request, body, rules, None));
 
         for _ in 0..BUSY_HOOK_TIMEOUTS {
             match tokio::time::timeout(self.hook_timeout, &mut sent).await {
@@ -292,12 +292,13 @@ impl WorkerService {
         body: Bytes,
         time: Duration,
         repeatable_under: &[Grant],
+        trial: Option<&mut Trial<'_>>,
     ) -> Result<Response<Bytes>, ServiceError> {
         self.worker.link.check_backlog()?;
 
         let instance = self.worker.link.instance();
         let rules = ExchangeRules { max_bytes: self.response_max_bytes, time, repeatable_under };
-        let response = self.worker.send(request, body, rules).await?;
+        let response = self.worker.send(request, body, rules, trial).await?;
 
         if response.status().is_success() {
             *instance.rejections() = None;
@@ -447,7 +448,7 @@ impl Service for WorkerService {
         let call = headers.0.into_iter().fold(call, |call, (name, value)| call.header(name, value));
 
         trial.send_to(self.worker.link.instance());
-        let response = self.send_work(grant, call, request.payload, self.limits.timeout, &[]).await;
+        let response = self.send_work(grant, call, request.payload, self.limits.timeout, &[], None).await;
         trial.end(Evidence::of(response.as_ref().err()));
 
         let response = response?;

@@ -21,6 +21,7 @@ use super::json::declared_batch_size;
 use super::link::{Survival, WorkerLink};
 use super::pool::{ExchangeError, ExchangeErrorKind, Reuse};
 use super::response::{check_uncompressed, failure_of};
+use super::suspects::Trial;
 use crate::service::{Grant, ServiceError};
 use crate::types::{BootClock, Clock};
 
@@ -159,6 +160,7 @@ impl Worker {
         request: Builder,
         body: Bytes,
         rules: ExchangeRules<'_>,
+        trial: Option<&mut Trial<'_>>,
     ) -> Result<Response<Bytes>, ServiceError> {
         let instance = self.link.instance();
         instance.check()?;
@@ -170,7 +172,7 @@ impl Worker {
         let _pending = RequestInFlight::new(&instance, rules.time);
         let response = match rules.repeatable_under {
             [] => self.link.exchange(&instance, request, rules.max_bytes, Reuse::Allowed).await,
-            grants => Box::pin(self.link.exchange_repeatable(&instance, request, rules.max_bytes, grants, None)).await,
+            grants => Box::pin(self.link.exchange_repeatable(&instance, request, rules.max_bytes, grants, trial)).await,
         };
 
         let response = response.map_err(|ExchangeError { reason, kind }| match kind {
@@ -231,7 +233,7 @@ mod tests {
         worker.adopt().await.unwrap();
 
         let rules = ExchangeRules { max_bytes: 100, time: Duration::from_secs(60), repeatable_under: &[] };
-        let snapshot = || worker.send(worker.link.post("/snapshot"), Bytes::new(), rules);
+        let snapshot = || worker.send(worker.link.post("/snapshot"), Bytes::new(), rules, None);
         assert_eq!(snapshot().await.unwrap().body(), "1234");
         assert_eq!(snapshot().await.unwrap_err().code, "unknown");
     }

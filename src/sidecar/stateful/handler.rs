@@ -104,8 +104,7 @@ impl StatefulWorker {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that the worker has failed. That ends its running turns. They, and those that it has left
-    /// unanswered, may be the cause.
+    /// Records that the worker has failed. That ends its running turns. Those that have timed out may be the cause.
     pub(super) fn end_instance(&self, reason: &str) {
         self.link.replace_instance(WorkerInstance::default()).fail(reason);
         self.link.suspects.blame_unanswered();
@@ -210,14 +209,14 @@ impl StatefulWorker {
         self.read_exchange(input, &TurnExchange::new(path, body.len(), response)).await
     }
 
-    /// A worker that is starting or stopping responds with 503, and its proxy with 502 or 504. That is no reason to
-    /// fail a call that the ring can repeat, or to count an attempt towards a message's dead letter.
+    /// A worker that is starting or stopping responds with 503, and its proxy with 502. That is no reason to fail a
+    /// call that the ring can repeat. Nor is any error of an unhealthy worker a reason for a dead letter.
     async fn check_not_stopping(&self, input: &TurnInput, response: &Response<Bytes>) -> Result<(), TurnError> {
         let is_message = matches!(input.event, TurnEvent::Message(_));
         let is_suspicious = match response.status().as_u16() {
-            502 => is_message || is_repeatable_call(input),
             503 => is_repeatable_call(input),
-            504 => is_message,
+            502 => is_repeatable_call(input) || is_message,
+            500.. => is_message,
             _ => false,
         };
 
@@ -347,9 +346,10 @@ impl StatefulWorker {
                 let error = ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {reason}"));
                 (Evidence::Survived, TurnError::Invalid(error))
             }
-            // As after a timeout, the ring does not repeat a call beside a handler that may still be running.
+            // As after a timeout, the ring does not repeat a call beside a handler that may still be running. The turn
+            // is no suspect, because one that blocks the worker times out before that counts as down.
             ExchangeErrorKind::Abandoned if self.failure().is_some() => {
-                (Evidence::Unanswered, TurnError::Failed(not_executed(reason)))
+                (Evidence::None, TurnError::Failed(not_executed(reason)))
             }
             _ => {
                 tracing::warn!(key = ?input.key, reason, "the worker failed during a turn");

@@ -228,6 +228,10 @@ impl Trial<'_> {
         self.broken = Some(request);
     }
 
+    pub(super) fn has_broken(&self) -> bool {
+        self.broken.is_some()
+    }
+
     pub(super) fn broke_alone(&self) -> bool {
         self.broken.is_some_and(|request| self.suspects.state().disconnects.broke_alone(request))
     }

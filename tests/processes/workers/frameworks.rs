@@ -402,3 +402,26 @@ async fn a_message_that_crashed_the_worker_continues_once_that_is_fixed() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn only_the_messages_that_kill_a_gunicorn_process_become_dead_letters() {
+    let ring = FrameworkRing::new().await;
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+
+    for key in 0..12 {
+        ring.billing.publish(&format!("orders.k{key}"), if key < 4 { "poison" } else { "healthy" }).await;
+    }
+
+    let flags = "--worker-timeout 20s --consume ORDERS --message-key token:2 --dead-letter dead.x --max-attempts 2";
+    let worker = "python3 -m gunicorn --preload -w 2 --threads 16 --bind 127.0.0.1:$PORT dying_consumer:app";
+    let node = ring.owner(flags, worker).await;
+
+    let outcomes = eventually(LIMIT, "all messages have finished", || async {
+        let outcomes = (node.log().matches("handled a healthy").count(), ring.billing.stored_count("DEAD").await);
+        if outcomes.0 as u64 + outcomes.1 >= 12 { Ok(outcomes) } else { Err(outcomes) }
+    })
+    .await;
+
+    assert_eq!(outcomes, (8, 4));
+}

@@ -76,6 +76,9 @@ impl StatefulWorker {
         match self.link.exchange_repeatable(&self.link.instance(), request, RESPONSE_MAX_BYTES, &[], None).await {
             Ok(response) => results_of(response, &body, &items),
             Err(error) if error.kind == ExchangeErrorKind::NotSent => Err(not_executed(&error.reason)),
+            Err(error) if error.kind == ExchangeErrorKind::Abandoned && self.failure().is_some() => {
+                Err(not_executed(&error.reason))
+            }
             Err(error) => Err(ServiceError::internal(error.reason)),
         }
     }

@@ -2,7 +2,7 @@
 
 In the folder CONTROL, the file `down` makes it fail its health checks, and `operations` lists further operations.
 `broken` makes it fail a `peek` without a body, and `zipped` makes it compress all responses. A turn with `record` in
-its body appends its key and ID to the file `ids`.
+its body appends its key and ID to the file `ids`. `health fails` is like `down`, with 500 instead of 503.
 
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 """
@@ -48,7 +48,8 @@ class Handler(BaseHTTPRequestHandler):
         offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"], "internal": ["hidden"]}
         offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
 
-        self.respond(503 if (CONTROL / "down").exists() else 200, json.dumps(offered))
+        status = 503 if (CONTROL / "down").exists() else 500 if (CONTROL / "health fails").exists() else 200
+        self.respond(status, json.dumps(offered))
 
     def do_POST(self):
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()

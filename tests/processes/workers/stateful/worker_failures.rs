@@ -105,7 +105,7 @@ async fn a_turn_commits_although_the_worker_sheds_its_health_checks_meanwhile() 
 }
 
 #[tokio::test]
-async fn a_missing_route_compression_or_a_proxy_without_its_worker_makes_no_dead_letter() {
+async fn a_missing_route_compression_or_an_unhealthy_worker_makes_no_dead_letter() {
     let mut ring = ring_with_orders().await;
     ring.billing.add_stream("DEAD", json!({})).await;
     start_one(&mut ring, "--dead-letter dead.x --max-attempts 1").await;
@@ -115,6 +115,7 @@ async fn a_missing_route_compression_or_a_proxy_without_its_worker_makes_no_dead
         ("unrouted", json!({ "status": 405 })),
         ("compressed", json!({ "status": 200, "headers": { "Content-Encoding": "gzip" } })),
         ("proxied", json!({ "status": 502 })),
+        ("unhealthy", json!({ "status": 500 })),
     ];
 
     for (key, fault) in &faults {
@@ -125,6 +126,30 @@ async fn a_missing_route_compression_or_a_proxy_without_its_worker_makes_no_dead
         ring.wait_for_state("w1", key, json!(1)).await;
     }
 
+    assert_eq!(ring.billing.stored_count("DEAD").await, 0);
+}
+
+#[tokio::test]
+async fn a_message_whose_turn_ends_because_the_worker_is_down_is_no_suspect() {
+    let mut ring = ring_with_orders().await;
+    let flags = "--consume ORDERS --message-key token:2 --dead-letter dead.x --max-attempts 1";
+    ring.billing.add_stream("DEAD", json!({})).await;
+    ring.spawn("w1", &format!("--partitions 1 --lease 10s --worker-timeout 1s --call-timeout 80s {flags}"), SCRIPTED);
+    ring.settled().await;
+
+    let node = ring.node("w1");
+    let broken = ring.folder_of("w1").join("health fails");
+    ring.billing.publish("orders.slow", r#"{"record":true,"by":1,"sleep":600}"#).await;
+
+    for outages in 1..=3 {
+        until("the turn is running", || ring.recorded_ids("w1", "slow").len() >= outages).await;
+
+        std::fs::write(&broken, "").unwrap();
+        until("the worker is down", || node.log().matches("the worker is down; this node").count() >= outages).await;
+        std::fs::remove_file(&broken).unwrap();
+    }
+
+    until("the message runs a fourth time", || ring.recorded_ids("w1", "slow").len() >= 4).await;
     assert_eq!(ring.billing.stored_count("DEAD").await, 0);
 }
 

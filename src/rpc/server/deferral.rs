@@ -9,11 +9,9 @@ use std::time::Duration;
 use super::execution::{DEFERRAL_PAUSE, KeyPermit};
 use super::job::{EXPIRY_MARGIN, Job, charge_waiting};
 use super::key_queue::QueuedJob;
-use super::response::{Refusal, ResponseTarget};
+use super::response::ResponseTarget;
 use super::{PartitionMode, Server};
-use crate::rpc::Rejection;
-use crate::service::Service;
-use crate::types::{ErrorCode, Time};
+use crate::types::Time;
 
 /// With less time left, the request could expire in the queue, and its caller would not learn the cause.
 pub(super) const DEFERRAL_TIME_MIN: Duration = EXPIRY_MARGIN.saturating_add(DEFERRAL_PAUSE.saturating_mul(2));
@@ -40,18 +38,6 @@ pub(super) fn requeue(
     }
 
     push_front(server, Job { deadline, ..copy_of(job, caller) });
-}
-
-/// A write that runs out of time in a queue may have been deferred after its handler ran, here or at a previous owner.
-pub(super) fn explain_rejection(service: &dyn Service, job: &Job, rejection: &mut Refusal) {
-    if let Refusal::Service(error) = rejection
-        && error.code == ErrorCode::Unavailable.as_str()
-        && job.request.once.is_some()
-        && service.builtin_hooks().key_queue.is_some()
-        && !service.only_reads(&job.request.operation)
-    {
-        Rejection::mark_handler_ran(error);
-    }
 }
 
 fn push_front(server: &Arc<Server>, job: Job) {

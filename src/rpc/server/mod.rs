@@ -519,7 +519,7 @@ impl Server {
 
     /// Responds to a request without executing it.
     pub(crate) async fn reject(&self, job: Job, mut rejection: Refusal) {
-        deferral::explain_rejection(&*self.parts.service, &job, &mut rejection);
+        rejection.allow_for_deferral(&*self.parts.service, &job.request);
 
         self.observe_error(&job.answer, &job.request.operation, job.partition, &rejection, Duration::ZERO);
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection), || false).await;

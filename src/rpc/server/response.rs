@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use crate::rpc::Rejection;
 use crate::rpc::wire::envelope::{ReplyHead, seal};
 use crate::rpc::wire::{Bus, BusError, Headers, Message, Reply, reply_relay};
-use crate::service::ServiceError;
+use crate::service::{Request, Service, ServiceError};
 use crate::types::{Epoch, ErrorCode, NOT_EXECUTED, NodeId, OUTCOME_UNKNOWN, PartitionId, http_status_of};
 
 /// A smaller response to a plain client never waits for the link.
@@ -45,6 +45,19 @@ impl Refusal {
     /// executed" into "unknown".
     pub(super) fn out_of_time(reason: &str) -> Self {
         Self::Service(ServiceError::safe_to_retry(reason))
+    }
+
+    /// A write that runs out of time in a queue may have been deferred after its handler ran, here or at an earlier
+    /// owner.
+    pub(super) fn allow_for_deferral(&mut self, service: &dyn Service, request: &Request) {
+        if let Self::Service(error) = self
+            && error.code == ErrorCode::Unavailable.as_str()
+            && request.once.is_some()
+            && service.builtin_hooks().key_queue.is_some()
+            && !service.only_reads(&request.operation)
+        {
+            Rejection::mark_handler_ran(error);
+        }
     }
 
     pub(crate) fn link_saturated() -> Self {

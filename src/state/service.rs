@@ -125,8 +125,8 @@ impl StateService {
             Some(Operation::Census) => export::census(store, grant, payload, consumer.is_some())?,
             Some(Operation::Hold) => export::hold(store, grant, payload)?,
             Some(Operation::Export) => export::page(store, grant, payload, consumer.is_some())?,
-            Some(Operation::BeginImport) => import::begin(executor, grant, payload, consumer.is_some())?,
-            Some(Operation::FinishImport) => import::finish(executor, grant, payload)?,
+            Some(Operation::BeginImport) => import::begin(executor, grant, &request, consumer.is_some())?,
+            Some(Operation::FinishImport) => import::finish(executor, grant, &request)?,
         };
 
         Ok((outcome, commit_rule.and_then(|rule| commit_wait(grant, rule, version, is_read))))

@@ -1,19 +1,22 @@
 //! The owner's side of the first and last step of `nats-ring import`. Between them, a partition is *importing*: it does
 //! not consume, fires no timers, and passes, accepts and runs no sends.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::export::StateCensus;
 use crate::consumer::{StreamOrigin, StreamPosition};
-use crate::service::{Grant, ServiceError};
+use crate::service::{CallerHeaders, Grant, Request, ServiceError};
 use crate::state::data::imported::{ImportStatus, SourcePosition};
 use crate::state::data::partition::PartitionState;
+use crate::state::data::replies::CallIdentity;
 use crate::state::data::rows::{MessageId, Row};
 use crate::state::data::sends::SendRow;
 use crate::state::durability;
 use crate::state::executor::TurnExecutor;
 use crate::state::inspection::{decode, decode_extended, encode};
-use crate::state::transition::{OwnerResult, UncommittedOutcome};
+use crate::state::transition::{OwnerResult, TurnCommand, TurnOutcome, TurnStart, UncommittedOutcome};
+use crate::state::validation::parse_key;
 use crate::types::guard::{self, Guard};
 
 /// The fingerprint of every file without sends and stream positions. Any other file may follow it.
@@ -84,8 +87,17 @@ pub(super) fn has_imported(data: &PartitionState, grant: &Grant, fingerprint: u6
     Ok(status_of(data, grant, fingerprint)?.unfinished_prefixes.is_empty() && guard::holds(Guard::ImportOnce))
 }
 
-pub(in crate::state) fn begin(executor: &TurnExecutor, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
-    let (ImportStart { id, start, sources }, details) = decode_extended(payload)?;
+pub(in crate::state) fn begin(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    request: &Request,
+    consumes: bool,
+) -> OwnerResult {
+    if let Some(recorded) = replay(executor, grant, request)? {
+        return Ok(recorded);
+    }
+
+    let (ImportStart { id, start, sources }, details) = decode_extended(&request.payload)?;
     let ImportDetails { origin, has_sends } = details.unwrap_or_default();
 
     if has_sends {
@@ -126,19 +138,47 @@ pub(in crate::state) fn begin(executor: &TurnExecutor, grant: &Grant, payload: &
         _ => false,
     };
 
-    Ok(UncommittedOutcome { outcome: encode(&Some(has_origin)), ..commit(executor, grant, rows)? })
+    commit(executor, grant, request, rows, encode(&Some(has_origin)))
 }
 
-pub(in crate::state) fn finish(executor: &TurnExecutor, grant: &Grant, payload: &[u8]) -> OwnerResult {
-    let id: ImportId = decode(payload)?;
+pub(in crate::state) fn finish(executor: &TurnExecutor, grant: &Grant, request: &Request) -> OwnerResult {
+    if let Some(recorded) = replay(executor, grant, request)? {
+        return Ok(recorded);
+    }
+
+    let id: ImportId = decode(&request.payload)?;
     let mut status = status_of(&executor.store.owned(grant)?.data, grant, id.fingerprint)?.clone();
 
     status.unfinished_prefixes.retain(|prefix| !prefix.starts_with(&id.prefix));
-    commit(executor, grant, vec![Row::ImportStatus(status)])
+    commit(executor, grant, request, vec![Row::ImportStatus(status)], Ok(Bytes::new()))
 }
 
-fn commit(executor: &TurnExecutor, grant: &Grant, rows: Vec<Row>) -> OwnerResult {
+/// Both steps are deduplicated like calls. A late duplicate of the first would leave the partition importing for good.
+fn replay(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    request: &Request,
+) -> Result<Option<UncommittedOutcome>, ServiceError> {
+    let command = TurnCommand::Write(request.clone(), CallerHeaders::default());
+
+    match executor.start_turn(grant, parse_key(&request.key)?, command)? {
+        TurnStart::Replay(recorded) => Ok(Some(recorded)),
+        TurnStart::Gone(_) | TurnStart::Run(..) => Ok(None),
+    }
+}
+
+fn commit(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    request: &Request,
+    mut rows: Vec<Row>,
+    outcome: TurnOutcome,
+) -> OwnerResult {
     durability::check_replicas(grant, executor.commit_rule)?;
 
-    executor.store.commit_rows(grant, rows).map(UncommittedOutcome::empty)
+    let reply = CallIdentity::of(request).map(|call| call.reply_row(&outcome, executor.dedup_window));
+    rows.extend(reply.map(Row::Reply));
+
+    let version = executor.store.commit_rows(grant, rows)?;
+    Ok(UncommittedOutcome { outcome, version })
 }

@@ -262,6 +262,11 @@ fn stateful_rings_restore_exactly() {
 }
 
 #[test]
+fn a_late_duplicate_does_not_begin_a_finished_import_again() {
+    assert_eq!(run_seed(870_016), Ok(()));
+}
+
+#[test]
 fn a_restore_fails_without_its_guard() {
     seeds::assert_guards_are_needed(&[(Guard::PortableIds, 1, SAME_IDS)], run_seed);
 }

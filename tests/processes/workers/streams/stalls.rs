@@ -14,7 +14,7 @@ use crate::workers::fixture::{LIMIT, get, settled};
 
 on_each_server!(
     a_handler_that_hangs_for_all_keys_raises_an_alert_before_any_key_is_blocked,
-    a_message_that_hangs_on_a_busy_ring_is_reported_before_it_has_used_up_its_attempts,
+    a_message_that_hangs_on_a_busy_ring_is_reported_after_one_timeout,
     the_lag_is_right_or_unknown_while_the_relays_machine_is_down,
 );
 
@@ -32,9 +32,7 @@ async fn a_handler_that_hangs_for_all_keys_raises_an_alert_before_any_key_is_blo
     group.billing.wait_for_line("status", "billing: healthy").await;
 }
 
-async fn a_message_that_hangs_on_a_busy_ring_is_reported_before_it_has_used_up_its_attempts(
-    server: fn() -> NatsServer,
-) {
+async fn a_message_that_hangs_on_a_busy_ring_is_reported_after_one_timeout(server: fn() -> NatsServer) {
     let group = ConsumerGroup::unprepared(server(), 1, json!({})).await;
     let consumer = group.consumer().message_timeout(Duration::from_secs(2)).max_attempts(1000);
     let ring = group.start("a", consumer).await.unwrap();

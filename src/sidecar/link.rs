@@ -167,6 +167,17 @@ impl WorkerLink {
         response.map_err(|_| failed("no response".to_owned(), true))?.map_err(|error| failed(error.reason, false))
     }
 
+    /// Whether the worker's framework knows no route with this path. `OPTIONS` runs no handler for `POST`.
+    pub(super) async fn lacks_path(&self, path: &str) -> Result<bool, String> {
+        let request = self.url.request(Method::OPTIONS, path).body(Full::default());
+        let request = request.map_err(|error| error.to_string())?;
+
+        let response = timeout(SURVIVAL_CHECK_TIMEOUT, self.pool.exchange(request, HEALTH_RESPONSE_MAX_BYTES)).await;
+        let response = response.map_err(|_| "no response".to_owned())?.map_err(|error| error.reason)?;
+
+        Ok(response.status() == StatusCode::NOT_FOUND)
+    }
+
     pub(super) async fn check_survival(&self, instance: &WorkerInstance, limit: Duration) -> Survival {
         let response = match self.get_health(limit).await {
             Ok(response) => response,

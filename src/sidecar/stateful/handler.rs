@@ -17,8 +17,8 @@ use hyper::{Request, Response, StatusCode};
 use tokio::time::timeout;
 
 use super::background_window::BackgroundWindow;
-use super::contract::{Nulls, OfferedOperations, TurnResult, encode_request};
-use super::response::TurnExchange;
+use super::contract::{MESSAGE_PATH, Nulls, OfferedOperations, TurnResult, encode_request};
+use super::response::{TurnExchange, is_default_not_found};
 use crate::consumer::{Batcher, StreamOptions};
 use crate::service::ServiceError;
 use crate::sidecar::contract::{WorkerUrl, not_executed};
@@ -206,7 +206,22 @@ impl StatefulWorker {
         let response = self.send_turn(input, trial, &path, &body, patience).await?;
         self.check_not_stopping(input, &response).await?;
 
+        if path == MESSAGE_PATH && is_default_not_found(&response) {
+            Box::pin(self.check_message_route()).await?;
+        }
+
         self.read_exchange(input, &TurnExchange::new(path, body.len(), response)).await
+    }
+
+    /// A worker without the route must not turn its whole backlog into dead letters.
+    async fn check_message_route(&self) -> Result<(), ServiceError> {
+        let cause = match self.link.lacks_path(MESSAGE_PATH).await {
+            Ok(false) => return Ok(()),
+            Ok(true) => format!("the worker has no route POST {MESSAGE_PATH}: add it, or remove --consume"),
+            Err(reason) => format!("the worker responded with 404, and then OPTIONS {MESSAGE_PATH} failed: {reason}"),
+        };
+
+        Err(ServiceError::new(ErrorCode::Unavailable, cause))
     }
 
     /// A worker that is starting or stopping responds with 503, and its proxy with 502. That is no reason to fail a

@@ -147,6 +147,19 @@ fn lacks_route(status: StatusCode, body: &[u8], path: &str) -> bool {
     status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_from_express())
 }
 
+/// Whether FastAPI, Flask or Spring would send this response for an unknown route. A handler can send the same.
+pub(super) fn is_default_not_found(response: &Response<Bytes>) -> bool {
+    const PHRASES: [&str; 3] =
+        [r#"{"detail":"Not Found"}"#, "The requested URL was not found", r#""status":404,"error":"Not Found""#];
+
+    if response.status() != StatusCode::NOT_FOUND {
+        return false;
+    }
+
+    let body = String::from_utf8_lossy(response.body());
+    PHRASES.iter().any(|phrase| body.contains(phrase))
+}
+
 /// FastAPI's reason, if it has rejected the state. That is not the caller's fault, and a deploy can cure it.
 fn describe_invalid_state(body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).ok()?;

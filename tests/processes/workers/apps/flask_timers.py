@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 from flask import Flask, abort, request
 
@@ -44,6 +45,10 @@ def missing():
 def timer():
     time.sleep(0.1)
     return {"state": None}
+
+
+if not (Path(os.environ["CONTROL"]) / "unrouted").exists():
+    app.post("/message", endpoint="message")(find)
 
 
 @app.post("/call/exit")

@@ -1,7 +1,7 @@
 """A stateful worker with pydantic models at their defaults, whose handlers can be slow, reject, raise or crash.
 
 Each turn is appended to the file `turns` in CONTROL. If the file `strict` exists there at startup, the state has a new
-required field. With the file `fixed`, no message crashes the worker.
+required field. With the file `fixed`, no message crashes the worker. With `unrouted`, it lacks `/message`.
 """
 
 import os
@@ -129,8 +129,11 @@ def timer(event: Event) -> Result:
     return Result(state=Cart(balance=event.attempt))
 
 
-@app.post("/message")
+@app.post("/misspelt" if (CONTROL / "unrouted").exists() else "/message")
 def message(turn: Turn) -> Result:
+    if turn.body.status == 404:
+        raise HTTPException(404)
+
     if turn.body.item == "crash" and not IS_FIXED:
         os._exit(1)
 

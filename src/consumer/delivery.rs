@@ -19,6 +19,7 @@ use super::key::{KEY_MAX_BYTES, MessageKey};
 use super::letters::{DeadLetter, LetterStore};
 use super::relay::position_store::AlreadyFailed;
 use super::scheduler::{BlockedMessage, FailingMessage};
+use crate::rpc::Rejection;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::guard::{self, Guard};
@@ -200,8 +201,10 @@ async fn handle_failure(
     let is_exhausted = counts && failures.counted >= max_attempts;
 
     if !error.is::<AlreadyFailed>() || failures.last_reason.is_empty() {
-        failures.last_reason =
-            error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
+        let text = error.to_string();
+        let reason = Rejection::from_message(&text).for_operator();
+
+        failures.last_reason = reason.replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     }
 
     let key = message.key.chars().take(KEY_MAX_CHARS).collect();

@@ -10,7 +10,7 @@ use futures::stream::FuturesUnordered;
 use super::data::due::{AttemptQueue, DueAttempt, DueKind};
 use super::executor::TurnExecutor;
 use super::operation::InternalOperation;
-use crate::rpc::traced;
+use crate::rpc::{Rejection, traced};
 use crate::types::{PartitionId, Throttle, Time};
 
 /// How soon due work is looked at again while its partition or the handler cannot take it.
@@ -211,7 +211,7 @@ impl DueScheduler<'_> {
 
         let call = ring.call(attempt.key.as_bytes(), operation.name(), Bytes::new()).timeout(self.timeout);
         let result = traced(trace, async { call.await }).await;
-        let failure = result.err().map(|error| error.to_string());
+        let failure = result.err().map(|error| Rejection::from_message(&error.to_string()).for_operator().to_owned());
 
         let store = &self.executor.store;
         let now = store.clock.now();

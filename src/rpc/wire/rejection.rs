@@ -11,6 +11,7 @@ use crate::types::{ErrorCode, NOT_EXECUTED, OUTCOME_UNKNOWN};
 const FINAL_SUFFIX: &str = "; no other attempt was or will be executed";
 /// Ends the message of a request that the owner should repeat. It is removed before the error leaves the node.
 const DEFERRED_SUFFIX: &str = "\0deferred";
+const SAFE_TO_RETRY_SUFFIX: &str = "; safe to retry";
 /// Replaces the advice in the error of a stateful call that a handler may have seen. It must stay one clause, because
 /// `cause` removes only the last.
 const HANDLER_RAN_SUFFIX: &str = "; nothing was committed, but the handler may have run, so a retry needs the same \
@@ -87,7 +88,7 @@ impl<'a> Rejection<'a> {
             Some(message) => (message, DEFERRED_SUFFIX),
             None => (&message[..], ""),
         };
-        let cause = message.strip_suffix("; safe to retry").unwrap_or(message);
+        let cause = message.strip_suffix(SAFE_TO_RETRY_SUFFIX).unwrap_or(message);
 
         error.message = [cause, HANDLER_RAN_SUFFIX, deferral].concat();
     }
@@ -162,6 +163,12 @@ impl<'a> Rejection<'a> {
         }
 
         TRAILING.iter().find_map(|(separator, verdict)| before_trailing(message, separator, verdict)).unwrap_or(message)
+    }
+
+    /// The message for the failure of work that the ring retries by itself, such as a timer. "Not executed" and "safe
+    /// to retry" are left out, because they address a caller, and the handler may have run.
+    pub(crate) fn for_operator(self) -> &'a str {
+        if self.message.ends_with(SAFE_TO_RETRY_SUFFIX) { self.cause() } else { self.message }
     }
 
     /// Only fit to select the hints to print. The code, not the wording, decides whether a retry is safe.

@@ -97,6 +97,8 @@ class Handler(BaseHTTPRequestHandler):
             return 200, json.dumps(options["result"])
         elif self.path == "/timer" and turn["state"] == "poison":
             os._exit(1)
+        elif self.path == "/timer" and turn["state"] == "hanging timer":
+            threading.Event().wait()
         elif self.path == "/call/hidden" or "name" in turn:
             return 200, json.dumps({"state": {**turn, "trace": self.headers["traceparent"]}})
         elif self.path == "/timer":

@@ -13,7 +13,7 @@ use crate::workers::fixture::{LIMIT, get, settled, shows};
 
 const NODES: [&str; 3] = ["w1", "w2", "w3"];
 
-const FLASK_TIMERS: &str =
+pub const FLASK_TIMERS: &str =
     "python3 -m gunicorn --bind 127.0.0.1:$PORT --chdir ../../tests/processes/workers/apps flask_timers:app";
 
 async fn add_to_keys(ring: &StatefulRing, name: &str, expected: i64) {

@@ -8,8 +8,9 @@ use super::examples::require_frameworks;
 use super::failing_handlers::{FASTAPI, build_go_worker};
 use super::fixture::{NodePair, PATIENT, SCRIPTED, StatefulRing, assert_handler_may_have_run, signal_worker};
 use super::streams::{ring_with_orders, start_one};
+use super::supervision::FLASK_TIMERS;
 use crate::common::eventually::eventually;
-use crate::workers::fixture::{LIMIT, until};
+use crate::workers::fixture::{LIMIT, get, until};
 
 const UVICORN_HAS_EXITED: &str = "Finished server process";
 
@@ -127,6 +128,53 @@ async fn a_missing_route_compression_or_an_unhealthy_worker_makes_no_dead_letter
     }
 
     assert_eq!(ring.billing.stored_count("DEAD").await, 0);
+}
+
+/// The worker has no route for messages until its file `unrouted` is removed. Its handler then responds with 404.
+async fn assert_only_a_handlers_404_makes_a_dead_letter(worker: &str) {
+    require_frameworks();
+
+    let mut ring = ring_with_orders().await;
+    let unrouted = ring.folder_of("w1").join("unrouted");
+    let flags = "--consume ORDERS --message-key token:2 --dead-letter dead.x --max-attempts 1";
+
+    std::fs::write(&unrouted, "").unwrap();
+    ring.billing.add_stream("DEAD", json!({})).await;
+    ring.spawn("w1", &format!("--partitions 1 {PATIENT} {flags}"), worker);
+    ring.settled().await;
+
+    ring.billing.publish("orders.a", r#"{"status":404}"#).await;
+    ring.node("w1").wait_log("the worker has no route POST /message", LIMIT).await;
+    assert_eq!(ring.billing.stored_count("DEAD").await, 0);
+
+    std::fs::remove_file(&unrouted).unwrap();
+    signal_worker(ring.node("w1"), Signal::KILL);
+
+    assert_eq!(ring.stored_messages("DEAD", 1).await, [r#"{"status":404}"#]);
+}
+
+#[tokio::test]
+async fn fastapis_404_makes_a_dead_letter_only_if_it_comes_from_a_handler() {
+    assert_only_a_handlers_404_makes_a_dead_letter(FASTAPI).await;
+}
+
+#[tokio::test]
+async fn flasks_404_makes_a_dead_letter_only_if_it_comes_from_a_handler() {
+    assert_only_a_handlers_404_makes_a_dead_letter(FLASK_TIMERS).await;
+}
+
+#[tokio::test]
+async fn the_error_of_a_timer_that_has_timed_out_does_not_deny_that_it_ran() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 1s"), SCRIPTED).await;
+    ring.respond("w1", "a", r#"{"state":"hanging timer","timer":0}"#).await;
+
+    let error = eventually(LIMIT, "the timer has failed", || async {
+        let report = get(ring.node("w1"), "/v1/state/a").await.json();
+        report["waiting"][0]["last_error"].as_str().map(str::to_owned).ok_or(report)
+    })
+    .await;
+
+    assert_eq!(error, "the worker did not respond within 1s");
 }
 
 #[tokio::test]

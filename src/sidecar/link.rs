@@ -189,9 +189,10 @@ impl WorkerLink {
         let is_same = instance.id.is_empty() || instance_id(response.headers()) == Some(&instance.id);
 
         match (is_same, response.status()) {
-            (true, status) if status.is_server_error() => Survival::Unhealthy,
-            (true, StatusCode::TOO_MANY_REQUESTS) if !instance.id.is_empty() => Survival::Slow,
-            (true, _) => Survival::Healthy,
+            (true, StatusCode::TOO_MANY_REQUESTS) if instance.id.is_empty() => Survival::Healthy,
+            (true, StatusCode::TOO_MANY_REQUESTS) => Survival::Slow,
+            (true, status) if status.is_success() => Survival::Healthy,
+            (true, _) => Survival::Unhealthy,
             (false, _) if instance_id(response.headers()).is_none() && is_shed(&response) => Survival::Slow,
             (false, _) => Survival::Gone,
         }
@@ -205,14 +206,22 @@ impl WorkerLink {
         request: Request<Full<Bytes>>,
         max_bytes: usize,
         reuse: Reuse,
+        trial: Option<&mut Trial<'_>>,
     ) -> Result<Response<Bytes>, ExchangeError> {
+        let sent_at = BootClock.now();
         let response = tokio::select! {
             biased;
-            response = self.pool.exchange_work(request, max_bytes, reuse) => response?,
+            response = self.pool.exchange_work(request, max_bytes, reuse) => response,
             reason = instance.wait_for_failure() => {
                 return Err(ExchangeError { reason: reason.to_owned(), kind: ExchangeErrorKind::Abandoned });
             }
         };
+
+        let response = response.inspect_err(|error| match trial {
+            _ if !error.is_disconnect() => {}
+            Some(trial) => trial.record_disconnect(sent_at),
+            None => self.suspects.record_anonymous_disconnect(sent_at),
+        })?;
 
         // A proxy sends 5xx for a worker that is down. A worker that would lose its state may also just shed load.
         let is_sign_of_life = match instance.id.is_empty() {
@@ -237,21 +246,20 @@ impl WorkerLink {
         grants: &[Grant],
         mut trial: Option<&mut Trial<'_>>,
     ) -> Result<Response<Bytes>, ExchangeError> {
-        use ExchangeErrorKind::{BadResponse, BrokenAfterReuse, WorkerFailed};
+        use ExchangeErrorKind::{BadResponse, BrokenAfterReuse, NotSent, WorkerFailed};
 
         let is_suspect = trial.as_ref().is_some_and(|trial| trial.is_suspect());
         let mut reuse = if is_suspect { Reuse::Never } else { Reuse::Allowed };
+        let mut was_sent = false;
 
         loop {
-            let sent_at = BootClock.now();
-            let error = match self.exchange(instance, request.clone(), max_bytes, reuse).await {
-                Err(error) if matches!(error.kind, BadResponse | BrokenAfterReuse) => error,
+            let error = match self.exchange(instance, request.clone(), max_bytes, reuse, trial.as_deref_mut()).await {
+                Err(error) if error.is_disconnect() => error,
+                Err(error) if error.kind == NotSent && was_sent => {
+                    return Err(ExchangeError { kind: WorkerFailed, ..error });
+                }
                 ended => return ended,
             };
-
-            if let Some(trial) = &mut trial {
-                trial.record_disconnect(sent_at);
-            }
 
             sleep(COINCIDENCE_TIME).await;
             let survival = Box::pin(self.check_survival(instance, SURVIVAL_CHECK_TIMEOUT)).await;
@@ -267,6 +275,7 @@ impl WorkerLink {
             }
 
             reuse = Reuse::Never;
+            was_sent = true;
         }
     }
 }
@@ -277,4 +286,41 @@ fn is_shed(response: &Response<Bytes>) -> bool {
 
     response.status() == StatusCode::TOO_MANY_REQUESTS
         || (response.status() == StatusCode::SERVICE_UNAVAILABLE && is_from_server)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Closes the connection at the first other request.
+    async fn pass_health_checks(mut stream: TcpStream) {
+        let mut request = [0; 1024];
+
+        while stream.read(&mut request).await.is_ok_and(|length| request[..length].starts_with(b"GET")) {
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_that_cannot_be_sent_a_second_time_still_counts_as_sent() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let link = WorkerLink::new(format!("http://{}", listener.local_addr().unwrap()).parse().unwrap(), 1);
+        let limit = Duration::from_secs(30);
+
+        let accept_two = async move {
+            let streams = [listener.accept().await.unwrap().0, listener.accept().await.unwrap().0];
+            streams.map(|stream| tokio::spawn(pass_health_checks(stream)))
+        };
+
+        let (first, second, _tasks) = tokio::join!(link.probe(limit), link.probe(limit), accept_two);
+        assert!(first.is_ok() && second.is_ok());
+
+        let request = link.post("/call/charge").body(Full::default()).unwrap();
+        let result = link.exchange_repeatable(&link.instance(), request, 100, &[], None).await;
+
+        assert_eq!(result.unwrap_err().kind, ExchangeErrorKind::WorkerFailed);
+    }
 }

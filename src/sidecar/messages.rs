@@ -14,7 +14,7 @@ use super::body_label::BodyLabel;
 use super::contract::{KEY_HEADER, WorkerHook, escape, not_executed};
 use super::instance::WorkerInstance;
 use super::json::{BATCH_PATH, encode_batch, encode_item};
-use super::response::{check_batch_route, require_success};
+use super::response::{check_batch_route, failure_of, require_success};
 use super::service::WorkerService;
 use super::suspects::{Evidence, Trial, Work, isolation_error};
 use crate::consumer::{BatchItem, BatchOutcome, Batcher, Handler, StreamMessage, StreamOptions};
@@ -69,6 +69,11 @@ impl WorkerHandler {
 
         if self.batcher.is_enabled() {
             check_batch_route(response.status())?;
+        }
+
+        // A redirect is a fault in the worker's setup, and must not turn its whole backlog into dead letters.
+        if response.status().is_redirection() {
+            return Err(ServiceError::new(ErrorCode::Unavailable, failure_of(&response).message));
         }
 
         require_success(response).map(drop)

@@ -39,6 +39,12 @@ pub(super) struct ExchangeError {
     pub(super) kind: ExchangeErrorKind,
 }
 
+impl ExchangeError {
+    pub(super) fn is_disconnect(&self) -> bool {
+        matches!(self.kind, ExchangeErrorKind::BadResponse | ExchangeErrorKind::BrokenAfterReuse)
+    }
+}
+
 /// How far a failed request got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExchangeErrorKind {

@@ -171,7 +171,7 @@ impl Worker {
 
         let _pending = RequestInFlight::new(&instance, rules.time);
         let response = match rules.repeatable_under {
-            [] => self.link.exchange(&instance, request, rules.max_bytes, Reuse::Allowed).await,
+            [] => self.link.exchange(&instance, request, rules.max_bytes, Reuse::Allowed, trial).await,
             grants => Box::pin(self.link.exchange_repeatable(&instance, request, rules.max_bytes, grants, trial)).await,
         };
 

@@ -217,7 +217,10 @@ impl StatefulWorker {
     async fn check_message_route(&self) -> Result<(), ServiceError> {
         let cause = match self.link.lacks_path(MESSAGE_PATH).await {
             Ok(false) => return Ok(()),
-            Ok(true) => format!("the worker has no route POST {MESSAGE_PATH}: add it, or remove --consume"),
+            Ok(true) => format!(
+                "the worker has no route POST {MESSAGE_PATH}: add it, or remove --consume; if a handler has sent this \
+                 404, give it a body of its own"
+            ),
             Err(reason) => format!("the worker responded with 404, and then OPTIONS {MESSAGE_PATH} failed: {reason}"),
         };
 
@@ -229,10 +232,9 @@ impl StatefulWorker {
     async fn check_not_stopping(&self, input: &TurnInput, response: &Response<Bytes>) -> Result<(), TurnError> {
         let is_message = matches!(input.event, TurnEvent::Message(_));
         let is_suspicious = match response.status().as_u16() {
-            503 => is_repeatable_call(input),
-            502 => is_repeatable_call(input) || is_message,
-            500.. => is_message,
-            _ => false,
+            ..300 => false,
+            502 | 503 => is_repeatable_call(input) || is_message,
+            _ => is_message,
         };
 
         if !is_suspicious || !Box::pin(self.fails_health_check()).await {

@@ -117,6 +117,10 @@ impl TurnExchange {
             return Err(self.blame_setup(missing_route(error)));
         }
 
+        if status.is_redirection() {
+            return Err(self.blame_setup(error));
+        }
+
         if status.is_client_error()
             && let Some(reason) = describe_invalid_state(response.body())
         {
@@ -142,7 +146,10 @@ impl TurnExchange {
 /// Whether the response can only mean an unknown route. The 404 that Flask and FastAPI send for one is also that of
 /// `abort(404)` in a handler.
 fn lacks_route(status: StatusCode, body: &[u8], path: &str) -> bool {
-    let is_from_express = || String::from_utf8_lossy(body).contains(&format!("Cannot POST {path}"));
+    let is_from_express = || {
+        // Express names the whole path, including any prefix in `--worker`.
+        String::from_utf8_lossy(body).split_once("Cannot POST ").is_some_and(|(_, rest)| rest.contains(path))
+    };
 
     status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_from_express())
 }

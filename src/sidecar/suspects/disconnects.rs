@@ -59,13 +59,17 @@ impl RecentDisconnects {
         }
     }
 
-    /// Whether the work has a victim that is not counted yet. One coincidence must not make all later panics crashes.
+    /// Whether the work has had a victim since the last call. Its victims count together, because one success after a
+    /// series of panics that coincided must not make as many later panics crashes.
     pub(super) fn take_victim(&mut self, work: WorkId) -> bool {
-        let mut of_work = self.0.iter_mut().filter(|recorded| recorded.request.work == work);
-        let Some(harmful) = of_work.find(|recorded| recorded.has_victim && !recorded.is_counted) else { return false };
+        let mut has_new_victim = false;
 
-        harmful.is_counted = true;
-        true
+        for recorded in self.0.iter_mut().filter(|recorded| recorded.request.work == work && recorded.has_victim) {
+            has_new_victim |= !recorded.is_counted;
+            recorded.is_counted = true;
+        }
+
+        has_new_victim
     }
 
     /// Whether no other request broke together with this recorded one. Call it after `COINCIDENCE_TIME`.
@@ -96,5 +100,21 @@ mod tests {
         recent.record_survival(requests[1].work);
         assert_eq!(requests.map(|request| recent.take_victim(request.work)), [true, false, false, false]);
         assert!(!recent.take_victim(requests[0].work), "a victim counts once");
+    }
+
+    #[test]
+    fn one_success_after_many_joint_panics_counts_as_one_victim() {
+        let [fixed, broken] = [b"a", b"b"].map(|key| Work::call(key, "add", b"").id);
+        let mut recent = RecentDisconnects::default();
+
+        for second in 0..5 {
+            let time = Time::ZERO + Duration::from_secs(second);
+
+            recent.record(BrokenRequest { work: fixed, sent_at: time, broken_at: time });
+            recent.record(BrokenRequest { work: broken, sent_at: time, broken_at: time });
+        }
+
+        recent.record_survival(fixed);
+        assert_eq!([recent.take_victim(broken), recent.take_victim(broken)], [true, false]);
     }
 }

@@ -125,6 +125,13 @@ impl CrashSuspects {
         self.update(|state| state.counts.blame_unanswered(BootClock.now()));
     }
 
+    /// For a request without a `Trial`, such as a batch. Work that broke together with it has not broken alone.
+    pub(super) fn record_anonymous_disconnect(&self, sent_at: Time) {
+        let request = BrokenRequest { work: WorkId::ANONYMOUS, sent_at, broken_at: BootClock.now() };
+
+        self.state().disconnects.record(request);
+    }
+
     /// Gives the key's held work another attempt.
     pub(super) fn end_holds(&self, key: &str) {
         self.update(|state| state.counts.end_holds(xxh3_64(key.as_bytes())));
@@ -236,7 +243,7 @@ impl Trial<'_> {
         self.broken.is_some_and(|request| self.suspects.state().disconnects.broke_alone(request))
     }
 
-    /// Whether the work has broken the connection of a request that then succeeded. Returns true once for each time.
+    /// Whether the work has broken the connection of a request that then succeeded. Each victim counts once.
     pub(super) fn take_victim(&self) -> bool {
         self.suspects.state().disconnects.take_victim(self.work)
     }

@@ -50,6 +50,10 @@ pub(super) struct WorkId {
     event_hash: u64,
 }
 
+impl WorkId {
+    pub(super) const ANONYMOUS: Self = Self { key_hash: 0, event_hash: 0 };
+}
+
 impl Work {
     fn new(kind: WorkKind, key: &[u8], event: [&[u8]; 3]) -> Self {
         Self { kind, id: WorkId { key_hash: xxh3_64(key), event_hash: RequestId::fingerprint(event, false) } }

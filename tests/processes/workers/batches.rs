@@ -115,6 +115,21 @@ async fn assert_retried_after(status: u16) {
 }
 
 #[tokio::test]
+async fn a_redirect_makes_no_dead_letter() {
+    let server = NatsServer::start();
+    let (billing, worker) = start(&server, 500).await;
+    worker.state().faults.insert("/message", Fault::Status(307));
+    billing.publish_numbers(1, 0..1).await;
+
+    let node = billing.sidecar("w1", &worker.url, &format!("{FLAGS} --max-attempts 1"));
+    until("the message is retried", || batches(&worker).iter().any(|batch| batch[0]["attempt"] == 2)).await;
+    worker.state().faults.clear();
+
+    shows(&node, "/metrics", "consumer_messages_total 1\n").await;
+    assert_eq!(billing.stored_count("DEAD").await, 0);
+}
+
+#[tokio::test]
 async fn a_message_that_restarts_the_worker_is_in_only_one_batch() {
     let server = NatsServer::start();
     let (billing, worker) = start(&server, 500).await;

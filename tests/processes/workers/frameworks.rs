@@ -425,3 +425,26 @@ async fn only_the_messages_that_kill_a_gunicorn_process_become_dead_letters() {
 
     assert_eq!(outcomes, (8, 4));
 }
+
+#[tokio::test]
+async fn a_call_that_kills_a_gunicorn_process_makes_no_dead_letter_of_a_message_beside_it() {
+    let ring = FrameworkRing::new().await;
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+
+    let flags = "--worker-timeout 20s --consume ORDERS --message-key token:2 --dead-letter dead.x --max-attempts 1";
+    let worker = "python3 -m gunicorn --preload --threads 4 --bind 127.0.0.1:$PORT dying_consumer:app";
+    let node = ring.owner(flags, worker).await;
+    ring.billing.publish("orders.a", "healthy").await;
+
+    // The first disconnect can be that of a reused connection, which is not counted anyway.
+    for run in 1..=2 {
+        let has_run = || node.log().matches("began a healthy").count() >= run || node.log().contains("handled a");
+        until("the message is running", has_run).await;
+
+        assert_ne!(post(&node, "exit?key=b", "application/json", "{}").await.status, 200);
+    }
+
+    node.wait_log("handled a healthy", LIMIT).await;
+    assert_eq!(ring.billing.stored_count("DEAD").await, 0);
+}

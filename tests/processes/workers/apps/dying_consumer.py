@@ -1,4 +1,4 @@
-"""A consumer for `gunicorn --preload`, whose process dies of a poisonous message."""
+"""A consumer for `gunicorn --preload`, whose process dies of a poisonous message, or of any call."""
 
 import os
 import time
@@ -18,7 +18,12 @@ def name_the_instance(response):
 
 @app.get("/health")
 def health():
-    return {"hooks": ["message"]}
+    return {"hooks": ["message"], "operations": ["exit"]}
+
+
+@app.post("/call/exit")
+def exit_process():
+    os._exit(1)
 
 
 @app.post("/message")
@@ -27,6 +32,7 @@ def message():
         time.sleep(0.3)
         os._exit(1)
 
+    print("began a healthy message", flush=True)
     time.sleep(1.5)
     print("handled a healthy message", flush=True)
     return {}

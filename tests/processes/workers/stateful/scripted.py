@@ -1,8 +1,8 @@
 """A stateful worker whose calls say how it responds.
 
-In the folder CONTROL, the file `down` makes it fail its health checks, and `operations` lists further operations.
+In the folder CONTROL, the files in HEALTH_FAULTS fail its health checks, and `operations` lists further operations.
 `broken` makes it fail a `peek` without a body, and `zipped` makes it compress all responses. A turn with `record` in
-its body appends its key and ID to the file `ids`. `health fails` is like `down`, with 500 instead of 503.
+its body appends its key and ID to the file `ids`.
 
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 """
@@ -17,6 +17,7 @@ from pathlib import Path
 
 CONTROL = Path(os.environ["CONTROL"])
 ONE_THREAD = threading.Lock()
+HEALTH_FAULTS = {"down": 503, "health fails": 500, "no backend": 404}
 
 
 def with_keys(turns, results, mode):
@@ -48,7 +49,7 @@ class Handler(BaseHTTPRequestHandler):
         offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"], "internal": ["hidden"]}
         offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
 
-        status = 503 if (CONTROL / "down").exists() else 500 if (CONTROL / "health fails").exists() else 200
+        status = next((status for file, status in HEALTH_FAULTS.items() if (CONTROL / file).exists()), 200)
         self.respond(status, json.dumps(offered))
 
     def do_POST(self):
@@ -92,7 +93,8 @@ class Handler(BaseHTTPRequestHandler):
         if options.get("disconnect"):
             return None
         elif "at first" in options and turn["attempt"] <= 2:
-            return options["at first"]["status"], "{}", options["at first"].get("headers")
+            fault = options["at first"]
+            return fault["status"], fault.get("text", "{}"), fault.get("headers")
         elif "result" in options:
             return 200, json.dumps(options["result"])
         elif self.path == "/timer" and turn["state"] == "poison":

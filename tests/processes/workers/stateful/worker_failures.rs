@@ -105,29 +105,44 @@ async fn a_turn_commits_although_the_worker_sheds_its_health_checks_meanwhile() 
     assert_eq!(answer.status, 200, "{}", answer.text());
 }
 
-#[tokio::test]
-async fn a_missing_route_compression_or_an_unhealthy_worker_makes_no_dead_letter() {
+/// The first attempts of each message get one of these responses, while the scripted worker has these files.
+async fn assert_no_dead_letter(files: &[&str], faults: &[Value]) {
     let mut ring = ring_with_orders().await;
     ring.billing.add_stream("DEAD", json!({})).await;
     start_one(&mut ring, "--dead-letter dead.x --max-attempts 1").await;
-    std::fs::write(ring.folder_of("w1").join("down"), "").unwrap();
 
-    let faults = [
-        ("unrouted", json!({ "status": 405 })),
-        ("compressed", json!({ "status": 200, "headers": { "Content-Encoding": "gzip" } })),
-        ("proxied", json!({ "status": 502 })),
-        ("unhealthy", json!({ "status": 500 })),
-    ];
-
-    for (key, fault) in &faults {
-        ring.billing.publish(&format!("orders.{key}"), &json!({ "at first": fault, "by": 1 }).to_string()).await;
+    for file in files {
+        std::fs::write(ring.folder_of("w1").join(file), "").unwrap();
     }
 
-    for (key, _) in faults {
-        ring.wait_for_state("w1", key, json!(1)).await;
+    for (key, fault) in faults.iter().enumerate() {
+        ring.billing.publish(&format!("orders.k{key}"), &json!({ "at first": fault, "by": 1 }).to_string()).await;
+    }
+
+    for key in 0..faults.len() {
+        ring.wait_for_state("w1", &format!("k{key}"), json!(1)).await;
     }
 
     assert_eq!(ring.billing.stored_count("DEAD").await, 0);
+}
+
+#[tokio::test]
+async fn a_missing_route_compression_or_a_redirect_makes_no_dead_letter() {
+    let faults = [
+        json!({ "status": 405 }),
+        json!({ "status": 404, "text": "<pre>Cannot POST /prefix/message</pre>" }),
+        json!({ "status": 200, "headers": { "Content-Encoding": "gzip" } }),
+        json!({ "status": 307 }),
+    ];
+
+    assert_no_dead_letter(&[], &faults).await;
+}
+
+#[tokio::test]
+async fn no_error_of_a_worker_that_fails_its_health_checks_makes_a_dead_letter() {
+    let faults = [404, 500, 502].map(|status| json!({ "status": status }));
+
+    tokio::join!(assert_no_dead_letter(&["down"], &faults), assert_no_dead_letter(&["no backend"], &faults));
 }
 
 /// The worker has no route for messages until its file `unrouted` is removed. Its handler then responds with 404.

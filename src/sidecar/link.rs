@@ -27,7 +27,7 @@ use crate::types::{BootClock, Clock, ErrorCode, lazy_timeout};
 
 const HEALTH_RESPONSE_MAX_BYTES: usize = 64 * 1024;
 /// After a failed request, a health check that takes longer may have waited for a new process.
-pub(super) const SURVIVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const SURVIVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A health check without a 2xx response.
 pub(super) struct FailedProbe {
@@ -136,6 +136,10 @@ impl WorkerLink {
         let has_responded = self.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
         let is_busy = result.as_ref().is_err_and(|failed| failed.is_busy);
 
+        // A rate limiter can reject the checks themselves, which must not cost an idle worker its state.
+        let is_limited = result.as_ref().is_err_and(|failed| failed.status == Some(StatusCode::TOO_MANY_REQUESTS));
+        let has_responded = has_responded || is_limited && !self.instance().id.is_empty();
+
         self.is_busy.store(is_busy, Ordering::Relaxed);
         self.instance().set_silent(is_busy && !has_responded);
 
@@ -176,6 +180,13 @@ impl WorkerLink {
         let response = response.map_err(|_| "no response".to_owned())?.map_err(|error| error.reason)?;
 
         Ok(response.status() == StatusCode::NOT_FOUND)
+    }
+
+    /// False if the worker is only slow to respond.
+    pub(super) async fn fails_health_check(&self) -> bool {
+        let survival = self.check_survival(&self.instance(), SURVIVAL_CHECK_TIMEOUT).await;
+
+        matches!(survival, Survival::Unhealthy | Survival::Gone)
     }
 
     pub(super) async fn check_survival(&self, instance: &WorkerInstance, limit: Duration) -> Survival {

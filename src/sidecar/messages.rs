@@ -90,9 +90,22 @@ impl WorkerHandler {
 
         trial.send_to(Arc::clone(&instance));
         let result = self.exchange(grant, std::slice::from_ref(grant), request, body, Some(&mut trial)).await;
+        let link = &self.service.worker.link;
 
         match &result {
-            Err(error) if error.code != ErrorCode::Unknown.as_str() => trial.end(Evidence::of(Some(error))),
+            Err(error) if error.code != ErrorCode::Unknown.as_str() => {
+                trial.end(Evidence::of(Some(error)));
+
+                // An unhealthy worker fails every message, as when its database is down.
+                if !error.is_retryable() && link.fails_health_check().await {
+                    return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
+                }
+            }
+            // Other work may be blocking the worker. Only isolation can show which message should become a dead letter.
+            Err(error) if self.has_dead_letter && link.is_busy() && !trial.has_broken() => {
+                trial.end(Evidence::Crashed);
+                return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
+            }
             Err(error) if !self.service.worker.is_alive(&instance).await => {
                 trial.end(Evidence::Unanswered);
                 return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));

@@ -24,7 +24,7 @@ use crate::service::ServiceError;
 use crate::sidecar::contract::{WorkerUrl, not_executed};
 use crate::sidecar::instance::WorkerInstance;
 use crate::sidecar::json::declared_batch_size;
-use crate::sidecar::link::{FailedProbe, SURVIVAL_CHECK_TIMEOUT, Survival, WorkerLink};
+use crate::sidecar::link::{FailedProbe, WorkerLink};
 use crate::sidecar::pool::{ExchangeError, ExchangeErrorKind};
 use crate::sidecar::response::{check_uncompressed, failure_of};
 use crate::sidecar::suspects::{Evidence, Trial, Work, isolation_error};
@@ -191,7 +191,7 @@ impl StatefulWorker {
 
         // A worker that has just failed, or its proxy, can still accept connections.
         let follows_failure = trial.is_suspect() || (input.attempt > 1 && is_repeatable_call(input));
-        if follows_failure && Box::pin(self.fails_health_check()).await {
+        if follows_failure && Box::pin(self.link.fails_health_check()).await {
             return Err(TurnError::NotStarted(not_executed("the worker is down: its health check fails")));
         }
 
@@ -237,7 +237,7 @@ impl StatefulWorker {
             _ => is_message,
         };
 
-        if !is_suspicious || !Box::pin(self.fails_health_check()).await {
+        if !is_suspicious || !Box::pin(self.link.fails_health_check()).await {
             return Ok(());
         }
 
@@ -247,6 +247,19 @@ impl StatefulWorker {
 
     fn describe_timeout(&self) -> String {
         format!("the worker did not respond within {:?}", self.limits.timeout)
+    }
+
+    /// The error of a turn that has run out of time.
+    fn judge_timeout(&self, input: &TurnInput) -> TurnError {
+        let reason = self.describe_timeout();
+
+        // Other work may be blocking the worker. Only isolation can show which message should become a dead letter.
+        if matches!(input.event, TurnEvent::Message(_)) && self.has_dead_letter && self.link.is_busy() {
+            self.link.suspects.blame_timeout(self.work_of(input));
+            return TurnError::Failed(not_executed(&reason));
+        }
+
+        own_failure(input, &reason)
     }
 
     fn work_of(&self, input: &TurnInput) -> Work {
@@ -375,13 +388,6 @@ impl StatefulWorker {
         }
     }
 
-    /// False if the worker is only slow to respond.
-    async fn fails_health_check(&self) -> bool {
-        let survival = self.link.check_survival(&self.link.instance(), SURVIVAL_CHECK_TIMEOUT).await;
-
-        matches!(survival, Survival::Unhealthy | Survival::Gone)
-    }
-
     fn request(&self, path: &str, body: &Bytes) -> Result<Request<Full<Bytes>>, ServiceError> {
         let request = self.link.post(path).header(CONTENT_TYPE, JSON_TYPE).header(CONTENT_LENGTH, body.len());
 
@@ -448,7 +454,7 @@ impl RawHandler for StatefulWorker {
 
         // Half of the caller's time is left for the worker.
         let output = timeout(limit, self.run_turn(&input, remaining / 2)).await;
-        let output = output.map_err(|_| own_failure(&input, &self.describe_timeout()))??;
+        let output = output.map_err(|_| self.judge_timeout(&input))??;
 
         if let Some((entry, started_at)) = background {
             entry.succeed(BootClock.now().since(started_at));

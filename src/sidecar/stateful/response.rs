@@ -19,6 +19,10 @@ use crate::sidecar::response::{check_uncompressed, failure_of, missing_route};
 use crate::state::{FullReply, TurnEffects, TurnOutput};
 use crate::types::ErrorCode;
 
+/// What precedes the path in each framework's 404 for an unknown route.
+const EXPRESS_NO_ROUTE: &str = "Cannot POST ";
+const FASTIFY_NO_ROUTE: &str = "Route POST:";
+
 /// The worker's response to the request for one turn.
 pub(super) struct TurnExchange {
     path: String,
@@ -135,8 +139,10 @@ impl TurnExchange {
 
         // The caller's own body may be tiny.
         if status == StatusCode::PAYLOAD_TOO_LARGE {
-            error.message +=
-                &format!("; with the key's state, the request had {request_bytes} bytes: raise the worker's limit");
+            error.message += &format!(
+                "; with the key's state, the request had {request_bytes} bytes: raise the worker's limit, and give a \
+                 call a new Idempotency-Key"
+            );
         }
 
         if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS { Ok(error) } else { Err(error) }
@@ -146,12 +152,16 @@ impl TurnExchange {
 /// Whether the response can only mean an unknown route. The 404 that Flask and FastAPI send for one is also that of
 /// `abort(404)` in a handler.
 fn lacks_route(status: StatusCode, body: &[u8], path: &str) -> bool {
-    let is_from_express = || {
-        // Express names the whole path, including any prefix in `--worker`.
-        String::from_utf8_lossy(body).split_once("Cannot POST ").is_some_and(|(_, rest)| rest.contains(path))
+    let names_path = |start: &str| {
+        // The whole path includes any prefix in `--worker`.
+        String::from_utf8_lossy(body).split_once(start).is_some_and(|(_, rest)| rest.contains(path))
     };
 
-    status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_from_express())
+    match status {
+        StatusCode::METHOD_NOT_ALLOWED => true,
+        StatusCode::NOT_FOUND => names_path(EXPRESS_NO_ROUTE) || names_path(FASTIFY_NO_ROUTE),
+        _ => false,
+    }
 }
 
 /// Whether FastAPI, Flask or Spring would send this response for an unknown route. A handler can send the same.

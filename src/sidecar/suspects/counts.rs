@@ -103,6 +103,13 @@ impl CrashCounts {
         self.unreported.insert(work);
     }
 
+    /// Counts a crash for the work's unanswered attempt, if it has one.
+    pub(super) fn blame(&mut self, work: WorkId, now: Time) {
+        if let Some(attempt) = self.unanswered.remove(&work) {
+            self.record_crash(work, &attempt, now);
+        }
+    }
+
     /// Counts a crash for the unanswered attempts of instances that have failed.
     pub(super) fn blame_unanswered(&mut self, now: Time) {
         for (work, attempt) in std::mem::take(&mut self.unanswered) {

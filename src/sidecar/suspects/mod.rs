@@ -125,6 +125,11 @@ impl CrashSuspects {
         self.update(|state| state.counts.blame_unanswered(BootClock.now()));
     }
 
+    /// Counts a crash for work whose attempt has just timed out, although its instance has not failed.
+    pub(super) fn blame_timeout(&self, work: Work) {
+        self.update(|state| state.counts.blame(work.id, BootClock.now()));
+    }
+
     /// For a request without a `Trial`, such as a batch. Work that broke together with it has not broken alone.
     pub(super) fn record_anonymous_disconnect(&self, sent_at: Time) {
         let request = BrokenRequest { work: WorkId::ANONYMOUS, sent_at, broken_at: BootClock.now() };

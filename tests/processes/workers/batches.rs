@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::fake_worker::{FakeWorker, Fault};
-use super::fixture::{LIMIT, WorkerRing, shows, until};
+use super::fixture::{LIMIT, WorkerRing, settled, shows, until};
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::ports::free_ports;
@@ -114,19 +114,31 @@ async fn assert_retried_after(status: u16) {
     assert_eq!(largest_at(4), Some(1));
 }
 
-#[tokio::test]
-async fn a_redirect_makes_no_dead_letter() {
+/// The worker responds to these paths with these statuses. It accepts the message once that has been retried.
+async fn assert_no_dead_letter(statuses: &[(&'static str, u16)]) {
     let server = NatsServer::start();
     let (billing, worker) = start(&server, 500).await;
-    worker.state().faults.insert("/message", Fault::Status(307));
+    let node = billing.sidecar("w1", &worker.url, &format!("{FLAGS} --max-attempts 1"));
+    settled(&[&node]).await;
+
+    worker.state().faults.extend(statuses.iter().map(|(path, status)| (*path, Fault::Status(*status))));
     billing.publish_numbers(1, 0..1).await;
 
-    let node = billing.sidecar("w1", &worker.url, &format!("{FLAGS} --max-attempts 1"));
     until("the message is retried", || batches(&worker).iter().any(|batch| batch[0]["attempt"] == 2)).await;
-    worker.state().faults.clear();
+    worker.state().faults.remove("/message");
 
     shows(&node, "/metrics", "consumer_messages_total 1\n").await;
     assert_eq!(billing.stored_count("DEAD").await, 0);
+}
+
+#[tokio::test]
+async fn a_redirect_makes_no_dead_letter() {
+    assert_no_dead_letter(&[("/message", 307)]).await;
+}
+
+#[tokio::test]
+async fn an_error_of_an_unhealthy_worker_makes_no_dead_letter() {
+    assert_no_dead_letter(&[("/message", 500), ("/health", 503)]).await;
 }
 
 #[tokio::test]

@@ -70,6 +70,7 @@ pub struct WorkerState {
     pub message_ms: u64,
     /// 0 for no batches.
     pub batch_size: usize,
+    pub health_checks: usize,
     /// Requests with this body fail.
     rejected_body: Option<&'static str>,
 }
@@ -110,6 +111,7 @@ impl FakeWorker {
                 _ => respond(&mut shared_state.lock().unwrap(), &request),
             };
 
+            shared_state.lock().unwrap().health_checks += usize::from(request.path == "/health");
             shared_log.lock().unwrap().extend((request.path != "/health").then_some(request));
             tokio::time::sleep(delay).await;
             response

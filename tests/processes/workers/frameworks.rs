@@ -448,3 +448,31 @@ async fn a_call_that_kills_a_gunicorn_process_makes_no_dead_letter_of_a_message_
     node.wait_log("handled a healthy", LIMIT).await;
     assert_eq!(ring.billing.stored_count("DEAD").await, 0);
 }
+
+/// `kind` is `--state` or empty.
+async fn assert_only_the_blocking_message_becomes_a_dead_letter(kind: &str, timeout_flag: &str) {
+    let ring = FrameworkRing::new().await;
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+
+    for key in ["a", "b", "c", "slow"] {
+        ring.billing.publish(&format!("orders.{key}"), &json!(key).to_string()).await;
+    }
+
+    let consume = "--consume ORDERS --message-key token:2 --dead-letter dead.x --max-attempts 2";
+    let flags = format!("{kind} {timeout_flag} 3s {consume}");
+    let node = ring.owner(flags.trim(), format!("node blocking_consumer.cjs {kind}").trim()).await;
+
+    shows(&node, "/metrics", "consumer_messages_total 3\n").await;
+    shows(&node, "/metrics", "consumer_dead_letters_total 1\n").await;
+}
+
+#[tokio::test]
+async fn a_message_that_blocks_the_worker_makes_no_dead_letters_of_others() {
+    assert_only_the_blocking_message_becomes_a_dead_letter("", "--message-timeout").await;
+}
+
+#[tokio::test]
+async fn a_message_that_blocks_a_stateful_worker_makes_no_dead_letters_of_others() {
+    assert_only_the_blocking_message_becomes_a_dead_letter("--state", "--call-timeout").await;
+}

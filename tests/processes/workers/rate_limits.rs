@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::fake_worker::{FakeWorker, Fault};
-use super::fixture::{WorkerRing, add, settled};
+use super::fixture::{WorkerRing, add, settled, until};
 use crate::common::nats_server::NatsServer;
 
 #[tokio::test]
@@ -45,6 +45,26 @@ async fn a_worker_that_sheds_its_calls_and_health_checks_keeps_its_state() {
         assert_eq!(add(&node, "a", 1).await.status, 429);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
+    worker.state().faults.clear();
+    assert_eq!(add(&node, "a", 1).await.json()["count"], 8);
+}
+
+#[tokio::test]
+async fn an_idle_worker_whose_rate_limiter_rejects_its_health_checks_keeps_its_state() {
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    let worker = FakeWorker::start().await;
+
+    let node = billing.sidecar("w1", &worker.url, "--partitions 1 --lease 10s --worker-timeout 3s");
+    settled(&[&node]).await;
+    assert_eq!(add(&node, "a", 7).await.json()["count"], 7);
+
+    worker.state().faults.insert("/health", Fault::Shed);
+
+    // There are at most five checks a second, so these take twice the worker timeout.
+    let checks = worker.state().health_checks + 30;
+    until("the checks are rejected", || worker.state().health_checks >= checks).await;
 
     worker.state().faults.clear();
     assert_eq!(add(&node, "a", 1).await.json()["count"], 8);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hyper::Response;
 use tokio::time::timeout;
 
-use super::{RESPONSE_MAX_BYTES, StatefulWorker, own_failure};
+use super::{RESPONSE_MAX_BYTES, StatefulWorker};
 use crate::consumer::{BatchItem, BatchOutcome, Batcher, StreamMessage, batch_failure};
 use crate::rpc::TRACE_HEADER;
 use crate::service::ServiceError;
@@ -48,7 +48,7 @@ impl StatefulWorker {
                 let items = [item];
                 let body = encode_batch(&items);
                 let sent = Box::pin(timeout(remaining(), self.send_turn(input, trial, BATCH_PATH, &body, patience)));
-                let response = sent.await.map_err(|_| own_failure(input, &self.describe_timeout()))??;
+                let response = sent.await.map_err(|_| self.judge_timeout(input))??;
                 self.check_not_stopping(input, &response).await?;
 
                 results_of(response, &body, &items)?.remove(0)

@@ -132,6 +132,7 @@ async fn a_missing_route_compression_or_a_redirect_makes_no_dead_letter() {
         json!({ "status": 405 }),
         json!({ "status": 404, "text": "<pre>Cannot POST /prefix/message</pre>" }),
         json!({ "status": 200, "headers": { "Content-Encoding": "gzip" } }),
+        json!({ "status": 404, "text": r#"{"message":"Route POST:/message not found"}"# }),
         json!({ "status": 307 }),
     ];
 

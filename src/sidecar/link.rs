@@ -19,7 +19,7 @@ use super::contract::{WorkerUrl, instance_id};
 use super::instance::WorkerInstance;
 use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
 use super::response::failure_of;
-use super::suspects::{COINCIDENCE_TIME, CrashSuspects, Trial};
+use super::suspects::{COINCIDENCE_TIME, CrashSuspects, Evidence, Trial};
 use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::{Grant, ServiceError};
@@ -36,6 +36,13 @@ pub(super) struct FailedProbe {
     pub(super) status: Option<StatusCode>,
     /// Whether the check has timed out, or was shed.
     pub(super) is_busy: bool,
+}
+
+impl FailedProbe {
+    /// A 503 may shed load, but is also how a worker says that it is unhealthy.
+    fn is_unhealthy(&self) -> bool {
+        !self.is_busy || self.status == Some(StatusCode::SERVICE_UNAVAILABLE)
+    }
 }
 
 /// The state of an instance just after one of its requests has failed.
@@ -61,6 +68,10 @@ pub(crate) struct WorkerLink {
     has_responded: AtomicBool,
     /// According to the last health check.
     is_busy: AtomicBool,
+    /// According to the last health check, or to a later `fails_health_check`.
+    is_unhealthy: AtomicBool,
+    /// Whether a request was sent since the last sign of life.
+    owes_response: AtomicBool,
 }
 
 impl WorkerLink {
@@ -75,6 +86,8 @@ impl WorkerLink {
             instance: RwLock::default(),
             has_responded: AtomicBool::new(false),
             is_busy: AtomicBool::new(false),
+            is_unhealthy: AtomicBool::new(false),
+            owes_response: AtomicBool::new(false),
         }
     }
 
@@ -138,12 +151,15 @@ impl WorkerLink {
 
         // A rate limiter can reject the checks themselves, which must not cost an idle worker its state.
         let is_limited = result.as_ref().is_err_and(|failed| failed.status == Some(StatusCode::TOO_MANY_REQUESTS));
-        let has_responded = has_responded || is_limited && !self.instance().id.is_empty();
+        let is_idle = !self.owes_response.load(Ordering::Relaxed);
+        let has_responded = has_responded || is_limited && is_idle && !self.instance().id.is_empty();
 
         self.is_busy.store(is_busy, Ordering::Relaxed);
+        self.is_unhealthy.store(result.as_ref().is_err_and(FailedProbe::is_unhealthy), Ordering::Relaxed);
         self.instance().set_silent(is_busy && !has_responded);
 
         if result.is_ok() {
+            self.owes_response.store(false, Ordering::Relaxed);
             self.pool.close_abandoned();
         }
 
@@ -185,8 +201,16 @@ impl WorkerLink {
     /// False if the worker is only slow to respond.
     pub(super) async fn fails_health_check(&self) -> bool {
         let survival = self.check_survival(&self.instance(), SURVIVAL_CHECK_TIMEOUT).await;
+        let is_unhealthy = matches!(survival, Survival::Unhealthy | Survival::Gone);
 
-        matches!(survival, Survival::Unhealthy | Survival::Gone)
+        self.is_unhealthy.fetch_or(is_unhealthy, Ordering::Relaxed);
+        is_unhealthy
+    }
+
+    /// What it means for a message that is sent now, if the worker rejects it and then fails its health check. A worker
+    /// that was unhealthy before says nothing about the message. Otherwise the message may be the cause.
+    pub(super) fn evidence_of_ill_health(&self) -> Evidence {
+        if self.is_unhealthy.load(Ordering::Relaxed) { Evidence::None } else { Evidence::Crashed }
     }
 
     pub(super) async fn check_survival(&self, instance: &WorkerInstance, limit: Duration) -> Survival {
@@ -220,6 +244,8 @@ impl WorkerLink {
         trial: Option<&mut Trial<'_>>,
     ) -> Result<Response<Bytes>, ExchangeError> {
         let sent_at = BootClock.now();
+        self.owes_response.store(true, Ordering::Relaxed);
+
         let response = tokio::select! {
             biased;
             response = self.pool.exchange_work(request, max_bytes, reuse) => response,
@@ -242,6 +268,7 @@ impl WorkerLink {
 
         if is_sign_of_life {
             self.has_responded.store(true, Ordering::Relaxed);
+            self.owes_response.store(false, Ordering::Relaxed);
         }
 
         Ok(response)

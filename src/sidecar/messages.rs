@@ -88,18 +88,21 @@ impl WorkerHandler {
             return Err(not_executed("this node no longer owns the partition"));
         }
 
+        let link = &self.service.worker.link;
+        let if_unhealthy = link.evidence_of_ill_health();
+
         trial.send_to(Arc::clone(&instance));
         let result = self.exchange(grant, std::slice::from_ref(grant), request, body, Some(&mut trial)).await;
-        let link = &self.service.worker.link;
 
         match &result {
             Err(error) if error.code != ErrorCode::Unknown.as_str() => {
-                trial.end(Evidence::of(Some(error)));
-
                 // An unhealthy worker fails every message, as when its database is down.
                 if !error.is_retryable() && link.fails_health_check().await {
+                    trial.end(if_unhealthy);
                     return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
                 }
+
+                trial.end(Evidence::of(Some(error)));
             }
             // Other work may be blocking the worker. Only isolation can show which message should become a dead letter.
             Err(error) if self.has_dead_letter && link.is_busy() && !trial.has_broken() => {

@@ -204,7 +204,6 @@ impl StatefulWorker {
 
         let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
         let response = self.send_turn(input, trial, &path, &body, patience).await?;
-        self.check_not_stopping(input, &response).await?;
 
         if path == MESSAGE_PATH && is_default_not_found(&response) {
             Box::pin(self.check_message_route()).await?;
@@ -232,8 +231,9 @@ impl StatefulWorker {
     async fn check_not_stopping(&self, input: &TurnInput, response: &Response<Bytes>) -> Result<(), TurnError> {
         let is_message = matches!(input.event, TurnEvent::Message(_));
         let is_suspicious = match response.status().as_u16() {
-            ..300 => false,
-            502 | 503 => is_repeatable_call(input) || is_message,
+            ..300 | 429 => false,
+            503 => is_repeatable_call(input),
+            502 => is_repeatable_call(input) || is_message,
             _ => is_message,
         };
 
@@ -352,12 +352,16 @@ impl StatefulWorker {
         self.check_ready(input)?;
 
         let instance = self.link.instance();
+        let is_message = matches!(input.event, TurnEvent::Message(_));
+        let if_unhealthy = if is_message { self.link.evidence_of_ill_health() } else { Evidence::Survived };
         trial.send_to(Arc::clone(&instance));
 
         match self.link.exchange_repeatable(&instance, request, RESPONSE_MAX_BYTES, &[], Some(&mut trial)).await {
             Ok(response) => {
-                trial.end(Evidence::Survived);
-                Ok(response)
+                let checked = self.check_not_stopping(input, &response).await;
+                trial.end(if checked.is_ok() { Evidence::Survived } else { if_unhealthy });
+
+                checked.map(|()| response)
             }
             Err(error) => {
                 let (evidence, error) = self.judge_failure(input, &trial, &error);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::fake_worker::{FakeWorker, Fault};
-use super::fixture::{WorkerRing, add, settled, until};
+use super::fixture::{LIMIT, WorkerRing, add, settled, until};
 use crate::common::nats_server::NatsServer;
 
 #[tokio::test]
@@ -68,4 +68,19 @@ async fn an_idle_worker_whose_rate_limiter_rejects_its_health_checks_keeps_its_s
 
     worker.state().faults.clear();
     assert_eq!(add(&node, "a", 1).await.json()["count"], 8);
+}
+
+#[tokio::test]
+async fn a_worker_behind_a_rate_limiter_fails_once_it_leaves_a_call_unanswered() {
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    let worker = FakeWorker::start().await;
+
+    let node = billing.sidecar("w1", &worker.url, "--partitions 1 --lease 10s --worker-timeout 3s --call-timeout 1s");
+    settled(&[&node]).await;
+
+    worker.state().faults.extend([("/health", Fault::Shed), ("/call/add", Fault::Hang)]);
+    assert_ne!(add(&node, "a", 1).await.status, 200);
+
+    node.wait_log("the worker failed its health checks", LIMIT).await;
 }

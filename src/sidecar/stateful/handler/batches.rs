@@ -49,7 +49,6 @@ impl StatefulWorker {
                 let body = encode_batch(&items);
                 let sent = Box::pin(timeout(remaining(), self.send_turn(input, trial, BATCH_PATH, &body, patience)));
                 let response = sent.await.map_err(|_| self.judge_timeout(input))??;
-                self.check_not_stopping(input, &response).await?;
 
                 results_of(response, &body, &items)?.remove(0)
             }

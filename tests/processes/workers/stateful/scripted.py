@@ -43,6 +43,7 @@ def with_keys(turns, results, mode):
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
+    unhealthy_until = 0.0
 
     def do_GET(self):
         extra = (CONTROL / "operations").read_text().split() if (CONTROL / "operations").exists() else []
@@ -50,7 +51,10 @@ class Handler(BaseHTTPRequestHandler):
         offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
 
         status = next((status for file, status in HEALTH_FAULTS.items() if (CONTROL / file).exists()), 200)
-        self.respond(status, json.dumps(offered))
+        if status != 200:
+            print("failing a health check", flush=True)
+
+        self.respond(500 if time.monotonic() < Handler.unhealthy_until else status, json.dumps(offered))
 
     def do_POST(self):
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
@@ -95,6 +99,9 @@ class Handler(BaseHTTPRequestHandler):
         elif "at first" in options and turn["attempt"] <= 2:
             fault = options["at first"]
             return fault["status"], fault.get("text", "{}"), fault.get("headers")
+        elif body == "fall ill":
+            Handler.unhealthy_until = time.monotonic() + 1
+            return 500, "{}"
         elif "result" in options:
             return 200, json.dumps(options["result"])
         elif self.path == "/timer" and turn["state"] == "poison":

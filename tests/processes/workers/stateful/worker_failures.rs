@@ -113,6 +113,7 @@ async fn assert_no_dead_letter(files: &[&str], faults: &[Value]) {
 
     for file in files {
         std::fs::write(ring.folder_of("w1").join(file), "").unwrap();
+        until("the sidecar knows", || ring.node("w1").log().matches("failing a health check").count() >= 2).await;
     }
 
     for (key, fault) in faults.iter().enumerate() {
@@ -144,6 +145,17 @@ async fn no_error_of_a_worker_that_fails_its_health_checks_makes_a_dead_letter()
     let faults = [404, 500, 502].map(|status| json!({ "status": status }));
 
     tokio::join!(assert_no_dead_letter(&["down"], &faults), assert_no_dead_letter(&["no backend"], &faults));
+}
+
+#[tokio::test]
+async fn a_message_that_keeps_making_the_worker_unhealthy_becomes_a_dead_letter() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+    start_one(&mut ring, "--dead-letter dead.x --max-attempts 2").await;
+
+    ring.billing.publish("orders.a", r#""fall ill""#).await;
+
+    assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""fall ill""#]);
 }
 
 /// The worker has no route for messages until its file `unrouted` is removed. Its handler then responds with 404.

@@ -207,8 +207,8 @@ impl WorkerLink {
         is_unhealthy
     }
 
-    /// What it means for a message that is sent now, if the worker rejects it and then fails its health check. A worker
-    /// that was unhealthy before says nothing about the message. Otherwise the message may be the cause.
+    /// The evidence against a message that is sent now, should the worker respond with an error and then fail its
+    /// health check. The message can be the cause only if the worker is healthy at present.
     pub(super) fn evidence_of_ill_health(&self) -> Evidence {
         if self.is_unhealthy.load(Ordering::Relaxed) { Evidence::None } else { Evidence::Crashed }
     }

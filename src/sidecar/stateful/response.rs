@@ -19,7 +19,7 @@ use crate::sidecar::response::{check_uncompressed, failure_of, missing_route};
 use crate::state::{FullReply, TurnEffects, TurnOutput};
 use crate::types::ErrorCode;
 
-/// What precedes the path in each framework's 404 for an unknown route.
+/// The text before the path in each framework's 404 for an unknown route.
 const EXPRESS_NO_ROUTE: &str = "Cannot POST ";
 const FASTIFY_NO_ROUTE: &str = "Route POST:";
 

@@ -169,6 +169,9 @@ async fn a_command_that_keeps_starting_processes_leaves_none_if_its_watchdog_is_
 async fn a_waiter_recognises_the_entry_of_its_own_slow_first_attempt() {
     let cluster = start_node().await;
     let node = cluster.node("node-1");
+
+    // A node can be ready before it has claimed its partitions, and a waiter sends nothing without an owner.
+    run_cli(&cluster, &["lock", "job", "--", "true"]).await.assert_says(&[]);
     node.sigstop();
 
     let observer = async_nats::connect(cluster.server.url()).await.unwrap();

@@ -1,9 +1,10 @@
 //! Commands and library clients leave a server that responds, but cannot reach the ring.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{select, try_join_all};
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::connect::Connection;
@@ -89,7 +90,10 @@ async fn status_shows_a_working_ring_from_either_end_of_a_cut_route() {
     let [one, other] = network.followers;
 
     network.routes.set_between(one, other, Link::Cut);
-    network.cluster.nodes[other].wait_log("server-avoided", FIVE_LEASES).await;
+
+    // Whichever end notices the fault first changes its server.
+    let [at_one, at_other] = [one, other].map(|end| network.cluster.nodes[end].wait_log("server-avoided", FIVE_LEASES));
+    select(pin!(at_one), pin!(at_other)).await;
     settled(&network.cluster.all_nodes(), ELECTION_LIMIT).await;
 
     for first in [one, other].repeat(3) {

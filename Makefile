@@ -174,7 +174,7 @@ bench-workers: install clients ### benchmark stream consumers and the sidecar; O
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
-bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends watches memory release' ROUNDS=5 BASELINE=<another target/release>
+bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends isolation watches memory release' ROUNDS=5 BASELINE=<another target/release>
 	$(BUILD_BASELINES)
 	python3 -B benches/table/state_rates.py $(ONLY)
 

@@ -3,10 +3,14 @@
 import json
 import os
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from typing import Any
 from urllib.request import urlopen
 
@@ -19,6 +23,8 @@ SECONDS = 2
 IDLE_SECONDS = 90
 BASELINE = os.environ.get("BASELINE")
 CALL = '{"key":"key-%d","by":1}'
+TIMED_CALL = '{"key":"key-%d","timed":true}'
+STRAY_CALLS_PER_SECOND = 50
 TURN = '{"key":"key-%d","id":"0123456789abcdef0123456789abcdef","timer":null,"body":{"key":"key-1","by":1},"state":7}'
 
 
@@ -149,17 +155,20 @@ class Bank:
         self.supervisor_pid = ground.started_pids[-len(ports)]
         self.worker_ports = [worker_port for _, worker_port in ports.values()]
 
-    def reports(self) -> list[Any]:
-        return [json.load(urlopen(f"http://127.0.0.1:{port}/totals", timeout=10)) for port in self.worker_ports]
+    def reports(self, path: str = "totals") -> list[Any]:
+        return [json.load(urlopen(f"http://127.0.0.1:{port}/{path}", timeout=10)) for port in self.worker_ports]
+
+    def take_delays(self) -> list[float]:
+        return [delay for delays in self.reports("delays") for delay in delays]
 
     def total(self, name: str) -> int:
         return sum(report[name] for report in self.reports())
 
-    def transfer_rate(self, operation: str) -> float:
+    def transfer_rate(self, operation: str, body: str = CALL) -> float:
         """Counts until every debit has had its credit."""
         credits_before = self.total("credits")
         started_at = time.monotonic()
-        post_rate(self.port, f"/v1/call/{operation}", 64, 1000, CALL)
+        post_rate(self.port, f"/v1/call/{operation}", 64, 1000, body)
 
         while (credits := self.total("credits")) < self.total("debits"):
             assert time.monotonic() < started_at + 60, "some credits are missing"
@@ -187,7 +196,55 @@ class Bank:
     def send_micros(self) -> float:
         """From the end of the sender's handler, so this includes its commit."""
         self.call_micros("send")
-        return float(median(delay for report in self.reports() for delay in report["delays"]))
+        return float(median(self.take_delays()))
+
+    def loaded_send_micros(self) -> float:
+        """The 99th percentile of the same delay, under full load."""
+        self.transfer_rate("send", TIMED_CALL)
+        return quantiles(self.take_delays(), n=100)[98]
+
+    def call_stray(self, connection: HTTPConnection, number: int, sends: int) -> bool:
+        """Returns whether the sends to the failing key were accepted."""
+        connection.request("POST", "/v1/call/stray", json.dumps({"key": f"key-{1 + number % 1000}", "count": sends}))
+        response = connection.getresponse()
+        body = response.read().decode()
+
+        assert response.status == 200 or "key 'failing' is full" in body, body
+        return response.status == 200
+
+    def fill_failing_key(self) -> None:
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=10)
+
+        for number in range(1000):
+            if not self.call_stray(connection, number, 500):
+                time.sleep(1)
+
+                if not self.call_stray(connection, number, 500):
+                    return
+
+        raise OSError("the failing key has not become full")
+
+    @contextmanager
+    def stray_calls(self) -> Iterator[None]:
+        """Keeps trying to send to the failing key."""
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=10)
+        is_done = threading.Event()
+        started_at = time.monotonic()
+
+        def call() -> None:
+            number = 0
+            while not is_done.wait(started_at + number / STRAY_CALLS_PER_SECOND - time.monotonic()):
+                self.call_stray(connection, number, 1)
+                number += 1
+
+        with ThreadPoolExecutor() as threads:
+            caller = threads.submit(call)
+
+            try:
+                yield
+            finally:
+                is_done.set()
+                caller.result()
 
     def event_micros(self) -> float:
         """The median time from a call's reply to the event."""
@@ -263,6 +320,28 @@ def sends() -> None:
         )
 
 
+def isolation() -> None:
+    with Ground() as ground:
+        congested = Bank(ground, "congested")
+        healthy = Bank(ground, "healthy")
+        congested.fill_failing_key()
+
+        def beside_failing_key(measure: Callable[[], float]) -> float:
+            with congested.stray_calls():
+                return measure()
+
+        compare(
+            "completed transfers/s beside a full, failing key, and without one",
+            lambda: beside_failing_key(lambda: congested.transfer_rate("send")),
+            lambda: healthy.transfer_rate("send"),
+        )
+        compare(
+            "99th percentile of a send's delay in µs, likewise",
+            lambda: beside_failing_key(congested.loaded_send_micros),
+            healthy.loaded_send_micros,
+        )
+
+
 def memory() -> None:
     with Ground() as ground:
         ring = RustRing(ground, "memory", 1000)
@@ -286,6 +365,13 @@ def release() -> None:
         for keys in (1000, 1):
             compare(f"calls/s to Node.js, {keys} keys", rate("ours", ours, keys), rate("theirs", theirs, keys))
 
+    with Ground() as ground:
+        our_bank = Bank(ground, "ours")
+        their_bank = Bank(ground, "theirs", program=f"{BASELINE}/nats-ring")
+        compare(
+            "completed transfers/s", lambda: our_bank.transfer_rate("send"), lambda: their_bank.transfer_rate("send")
+        )
+
     for keys in (1000, 100_000):
         with Ground() as ground:
             our_ring = RustRing(ground, "ours", keys)
@@ -293,7 +379,7 @@ def release() -> None:
             compare(f"calls/s to a Rust handler, {keys} keys", our_ring.rate, their_ring.rate)
 
 
-PARTS = {part.__name__: part for part in (sidecars, library, scale, sends, watches, memory)}
+PARTS = {part.__name__: part for part in (sidecars, library, scale, sends, isolation, watches, memory)}
 if BASELINE:
     PARTS["release"] = release
 

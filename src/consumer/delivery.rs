@@ -17,7 +17,7 @@ use super::handler::StreamMessage;
 use super::jetstream::lookup::MessageLookup;
 use super::key::{KEY_MAX_BYTES, MessageKey};
 use super::letters::{DeadLetter, LetterStore};
-use super::relay::position_store::AlreadyFailed;
+use super::relay::position_store::{AlreadyFailed, HeldUp};
 use super::scheduler::{BlockedMessage, FailingMessage};
 use crate::rpc::Rejection;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
@@ -90,6 +90,12 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
             continue;
         }
 
+        if let Some(held_up) = result.as_ref().err().and_then(|error| error.downcast_ref::<HeldUp>()) {
+            drop(permit);
+            Box::pin(wait_for_room(partition, stop, lane, &message, held_up)).await;
+            continue;
+        }
+
         if partition.consumer.end_attempt(permit, started_at, result.is_ok()) {
             let reason = "it timed out behind other messages, so fewer are sent at once; lower --concurrency";
             result = Err(ServiceError::new(ErrorCode::Overloaded, reason).into());
@@ -115,6 +121,26 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
 
     partition.progress().scheduler.finish(lane);
     partition.advanced.notify_one();
+}
+
+/// The lane counts as blocked meanwhile, so that its later messages make room for those of other lanes.
+async fn wait_for_room(
+    partition: &PartitionContext,
+    stop: &CancellationToken,
+    lane: LaneId,
+    message: &StreamMessage,
+    held_up: &HeldUp,
+) {
+    partition.progress().scheduler.hold_up(blockage_of(lane, message, held_up.to_string()));
+    partition.advanced.notify_one();
+
+    stop.run_until_cancelled(held_up.resumed.cancelled()).await;
+}
+
+fn blockage_of(lane: LaneId, message: &StreamMessage, error: String) -> BlockedMessage {
+    let key = message.key.chars().take(KEY_MAX_CHARS).collect();
+
+    BlockedMessage { lane, sequence: message.sequence, timestamp_nanos: message.timestamp_nanos, key, error }
 }
 
 fn is_batch_failure(error: &BoxError) -> bool {
@@ -207,9 +233,8 @@ async fn handle_failure(
         failures.last_reason = reason.replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     }
 
-    let key = message.key.chars().take(KEY_MAX_CHARS).collect();
-    let StreamMessage { sequence, timestamp_nanos, .. } = *message;
-    let mut failure = BlockedMessage { lane, sequence, timestamp_nanos, key, error: failures.last_reason.clone() };
+    let sequence = message.sequence;
+    let mut failure = blockage_of(lane, message, failures.last_reason.clone());
 
     if let Some(letters) = consumer.letters.as_ref().filter(|_| is_exhausted) {
         match dead_letter(partition, letters, message, &failure.error).await {

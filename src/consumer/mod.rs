@@ -84,7 +84,7 @@ pub use options::{StartPosition, StreamOptions};
 pub use prepared::setup::{StreamPlan, StreamSetup};
 pub(crate) use relay::origin::StreamOrigin;
 pub(crate) use relay::position::StreamPosition;
-pub(crate) use relay::position_store::{AlreadyFailed, PositionStore};
+pub(crate) use relay::position_store::{AlreadyFailed, HeldUp, PositionStore};
 #[cfg(feature = "cli")]
 pub(crate) use relay::wire::RelayCommand;
 pub(crate) use scheduler::LaneBacklog;

@@ -206,6 +206,15 @@ impl<T> Scheduler<T> {
         }
     }
 
+    /// Like `block`, for a message that is not failing.
+    pub(super) fn hold_up(&mut self, message: BlockedMessage) {
+        if let Some(lane) = self.lanes.get_mut(&message.lane) {
+            lane.failure = None;
+        }
+
+        self.block(message);
+    }
+
     pub(super) fn record_failure(&mut self, id: LaneId, failure: FailingMessage) {
         if let Some(lane) = self.lanes.get_mut(&id) {
             lane.failure = Some(Box::new(failure));

@@ -80,6 +80,9 @@ pub(crate) struct HealthReport {
     /// Why the node's service cannot execute requests, although the node is a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unable_to_serve: Option<String>,
+    /// Whether the node's write-ahead log fails, and its service needs it.
+    #[serde(default, rename = "log_failing", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_log_failing: bool,
     /// `None` from version 0.2.
     pub(crate) activity: Option<NodeActivity>,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
@@ -233,11 +236,26 @@ impl HealthBoard {
         loads.filter(|load| load.degraded.is_some()).map(|load| load.node.clone()).collect()
     }
 
-    /// The nodes whose service cannot execute requests.
-    pub(crate) fn unable_to_serve(&self, now: Time) -> BTreeSet<NodeName> {
+    fn nodes_where(&self, now: Time, holds: impl Fn(&HealthReport) -> bool) -> BTreeSet<NodeName> {
         let reports = self.reports();
-        let unable = reports.values().filter(|entry| entry.report.unable_to_serve.is_some());
-        unable.filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
+        let selected = reports.values().filter(|entry| holds(&entry.report));
+
+        selected.filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
+    }
+
+    /// The nodes that should own nothing: those whose service cannot execute requests, and those whose log fails. The
+    /// latter can still serve calls, so they count only while some node has neither problem.
+    pub(crate) fn unable_to_serve(&self, now: Time) -> BTreeSet<NodeName> {
+        let is_unable = |report: &HealthReport| report.unable_to_serve.is_some();
+        let is_sound = |report: &HealthReport| !is_unable(report) && !report.is_log_failing && !report.is_withdrawn;
+        let has_sound_node =
+            self.reports().values().any(|entry| is_sound(&entry.report) && entry.fresh_load(now).is_some());
+
+        self.nodes_where(now, |report| is_unable(report) || report.is_log_failing && has_sound_node)
+    }
+
+    pub(crate) fn failing_logs(&self, now: Time) -> BTreeSet<NodeName> {
+        self.nodes_where(now, |report| report.is_log_failing)
     }
 
     /// Why the node's service cannot execute requests, according to its last report.

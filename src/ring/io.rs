@@ -125,6 +125,8 @@ pub(crate) enum Input {
     Facts(MemberFacts),
     /// The degraded nodes, which get no new assignments.
     Degraded(BTreeSet<NodeName>),
+    /// The nodes whose write-ahead log fails. They leave the in-sync sets that can spare them.
+    FailingLogs(BTreeSet<NodeName>),
     /// The nodes whose service cannot execute requests. They hand off their partitions, but keep their replicas.
     UnableToServe(BTreeSet<NodeName>),
     /// The highest revision that the store is known to have reached.

@@ -25,6 +25,10 @@ pub struct BuiltinHooks<'a> {
     pub(crate) replica_reads: Option<&'a dyn ReplicaReadHooks>,
     pub(crate) persistence: Option<&'a dyn PersistenceHooks>,
     pub(crate) memory: Option<&'a dyn MemoryHooks>,
+    /// Sizes the replication logs of a service that never evicts, and so does not implement `Service::memory`.
+    pub(crate) memory_bytes: Option<u64>,
+    /// Whether a node whose write-ahead log fails gives up its partitions, and leaves the in-sync sets.
+    pub(crate) needs_working_log: bool,
 }
 
 impl fmt::Debug for BuiltinHooks<'_> {

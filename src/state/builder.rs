@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use super::account::{MemoryAccount, default_quota_bytes};
 use super::consumption::open_stream;
 use super::courier::Courier;
 use super::data::due::DueKind;
@@ -20,9 +21,11 @@ use super::store::StateStore;
 use super::streams::JetStreamSink;
 use super::subjects::PublishRules;
 use super::watch::owner::wait_permits;
+use super::{resumption, room_reports};
 use crate::connect::StreamClient;
 use crate::consumer::{ConsumerError, NodeAccess, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
+use crate::rpc::subject;
 use crate::types::{Clock, PartitionCount, RandomSource, RingName, run_catching_panic};
 
 const DEFAULT_MEMORY_BYTES: u64 = 1024 * 1024 * 1024;
@@ -32,7 +35,7 @@ pub(crate) const DEDUP_WINDOWS: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3600);
 const DEFAULT_BACKGROUND_CONCURRENCY: usize = 64;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
-const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit for one change, if the NATS server's `max_payload` allows it.
 const CHANGE_MAX_BYTES: usize = 768 * 1024;
 /// Space in a message for the envelope and framing of a change.
@@ -122,20 +125,27 @@ impl<H: StateHandler> Stateful<H> {
         self
     }
 
-    /// The memory for state and replication; 1 GiB by default. It sets the default [quota](Self::quota).
+    /// The memory for state, sends and replication; 1 GiB by default. It sets the default [quota](Self::quota). Waiting
+    /// sends may use an eighth of it, and have a reserve of the same size.
     pub fn memory(mut self, bytes: u64) -> Self {
         self.settings.memory_bytes = bytes;
         self
     }
 
     /// The limit for each partition's keys, states, timers, unpublished messages and replies to callers' request IDs.
-    /// A turn that would exceed it fails with `overloaded`; nothing is evicted. Waiting sends have room in
-    /// addition, in proportion to it.
+    /// A turn that would exceed it fails with `overloaded`; nothing is evicted. Waiting sends do not count.
     ///
     /// The default is half of the memory divided by the number of partitions, so that one node can hold all of them.
     /// If nodes have different quotas, the smallest applies.
     pub fn quota(mut self, bytes: u64) -> Self {
         self.settings.quota_bytes = Some(bytes);
+        self
+    }
+
+    /// How many timers, and how many sends, the node runs at once; 64 by default, and at least 1. Raise it if their
+    /// handlers wait for other systems.
+    pub fn background_concurrency(mut self, turns: usize) -> Self {
+        self.settings.background_concurrency = turns.max(1);
         self
     }
 
@@ -335,19 +345,15 @@ impl StateSettings {
         handler: Arc<dyn RawHandler>,
         node: NodeFacts,
     ) -> Result<Arc<StateService>, StartError> {
-        let quota_bytes = self.quota_bytes.unwrap_or(self.memory_bytes / 2 / u64::from(node.partitions.get()));
+        let quota_bytes = self.quota_bytes.unwrap_or(default_quota_bytes(self.memory_bytes, node.partitions));
         self.check(&*handler, quota_bytes, node.has_data_dir)?;
 
         let change_max_bytes = CHANGE_MAX_BYTES.min(node.max_payload_bytes.saturating_sub(MESSAGE_OVERHEAD_BYTES));
+        let account = MemoryAccount::new(self.memory_bytes, quota_bytes);
+
         let executor = TurnExecutor {
             recent_turns: RecentTurns::new(Arc::clone(&node.clock)),
-            store: Arc::new(StateStore::new(
-                node.partitions,
-                node.clock,
-                quota_bytes,
-                self.memory_bytes,
-                change_max_bytes,
-            )),
+            store: Arc::new(StateStore::new(node.partitions, node.clock, account, change_max_bytes)),
             handler,
             publish_rules: PublishRules { ring: node.ring, patterns: self.publish.clone() },
             commit_rule: if self.sync { CommitRule::Synced } else { CommitRule::Replicated },
@@ -406,12 +412,15 @@ impl StateSettings {
         let service = Arc::clone(service);
         let concurrency = self.background_concurrency;
         let timeout = ring.call_timeout();
+        let bus = ring.bus();
+        let node = ring.name().clone();
 
         ring.spawn_background("state", async move {
             let executor = &service.executor;
             let [timers, sends] = DueKind::ALL.map(|kind| DueScheduler { executor, kind, concurrency, timeout });
             let courier = Courier::new(executor);
             let publisher = Publisher::new(executor, &sink);
+            let room_subject = subject::room(&executor.publish_rules.ring);
 
             tokio::join!(
                 async { while run_catching_panic("timers", timers.run()).await {} },
@@ -419,16 +428,18 @@ impl StateSettings {
                 async { while run_catching_panic("courier", courier.run()).await {} },
                 async { while run_catching_panic("publisher", publisher.run()).await {} },
                 async { while run_catching_panic("stream check", sink.monitor(&executor.store)).await {} },
-                async { while run_catching_panic("reply expiry", expire_replies(&executor.store)).await {} },
+                async { while run_catching_panic("maintenance", maintain(&executor.store)).await {} },
+                async { while run_catching_panic("resumption", resumption::run(&executor.store)).await {} },
+                room_reports::exchange(executor, &*bus, &room_subject, &node),
             );
         });
     }
 }
 
 /// Never returns.
-async fn expire_replies(store: &StateStore) {
+async fn maintain(store: &StateStore) {
     loop {
-        tokio::time::sleep(REPLY_EXPIRY_INTERVAL).await;
-        store.expire();
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        store.maintain();
     }
 }

@@ -17,7 +17,7 @@ use crate::service::ServiceError;
 use crate::types::RequestId;
 
 const LIST_LIMIT_MAX: usize = 1000;
-const CONCURRENT_PARTITIONS: usize = 16;
+pub(super) const CONCURRENT_PARTITIONS: usize = 16;
 
 /// Inspects, repairs and watches the state of a [stateful](crate::state) ring. It shows only committed state.
 ///
@@ -38,8 +38,8 @@ const CONCURRENT_PARTITIONS: usize = 16;
 /// ```
 #[derive(Clone)]
 pub struct StateClient {
-    caller: Arc<dyn Caller>,
-    timeout: Duration,
+    pub(super) caller: Arc<dyn Caller>,
+    pub(super) timeout: Duration,
     /// `None` generates one for each change.
     request_id: Option<RequestId>,
     watches: Arc<ReplyHub>,
@@ -182,15 +182,6 @@ impl StateClient {
         Ok(inspection::decode_extended(&response)?)
     }
 
-    /// Discards all sends that wait at the key, and returns their number: those that it has received, and its own
-    /// whose delivery has failed. If an attempt has timed out or is in flight, they may still take effect.
-    ///
-    /// # Errors
-    /// [`CallError`] as for any call.
-    pub async fn discard_sends(&self, key: &str) -> Result<u64, CallError> {
-        self.call(key, InternalOperation::Discard, Bytes::new(), Resend::Once(self.request_id)).await
-    }
-
     /// Lists up to `limit` keys that start with `prefix` and have a state or a timer, in ascending order. To continue,
     /// pass the last key as `after`. A key that exists throughout a listing appears exactly once.
     ///
@@ -201,7 +192,7 @@ impl StateClient {
     }
 
     /// Like [`StateClient::list`], for the keys whose next timer, send, consumed or published message has failed
-    /// on their current owner.
+    /// on their current owner. A key that only [waits](super::WaitingWork::waits_for) for another is not listed.
     ///
     /// # Errors
     /// As [`StateClient::list`].

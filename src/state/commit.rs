@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::account::{MemoryAccount, generated_replies_max_bytes};
 use super::data::change::{FinishedTurn, PlannedChange};
 use super::data::rows::{self, Row};
-use super::data::sends::SendRow;
+use super::data::send_limits::{SendDemand, Shortage};
+use super::data::sends::{KeySend, SendRow};
 use super::held::HeldPartition;
 use super::turn::Update;
 use crate::service::{Grant, ReplicatedChange, ServiceError};
@@ -16,9 +18,35 @@ use crate::types::{ErrorCode, Time, Version};
 /// The node's part in a commit.
 pub(super) struct CommitLimits<'a> {
     pub(super) now: Time,
-    pub(super) quota_bytes: u64,
     pub(super) change_max_bytes: usize,
-    pub(super) has_send_reserve: &'a dyn Fn() -> bool,
+    pub(super) account: &'a MemoryAccount,
+}
+
+/// Why a turn has changed nothing.
+pub(super) enum CommitError {
+    /// Ownership has ended, or the change exceeds a fixed limit.
+    Failed(ServiceError),
+    /// With the bytes that the change would add to the partition.
+    NoQuota(ServiceError, u64),
+    HeldUp(SendDemand, Shortage),
+}
+
+impl From<ServiceError> for CommitError {
+    fn from(error: ServiceError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<CommitError> for ServiceError {
+    fn from(error: CommitError) -> Self {
+        match error {
+            CommitError::Failed(error) | CommitError::NoQuota(error, _) => error,
+            CommitError::HeldUp(demand, shortage) => {
+                let cause = shortage.describe(&demand.target);
+                Self::not_executed(ErrorCode::Overloaded, format!("{cause}; retry later, or see 'nats-ring alerts'"))
+            }
+        }
+    }
 }
 
 /// The effects of a commit outside its partition's data.
@@ -41,14 +69,14 @@ impl Commit {
 }
 
 impl HeldPartition {
-    /// # Errors
-    /// Nothing was changed: ownership has ended, or the change is too large for a message or for the quota.
+    /// `has_waited` says that an earlier attempt of the turn was held up.
     pub(super) fn commit(
         &mut self,
         grant: &Grant,
         turn: FinishedTurn,
+        has_waited: bool,
         limits: &CommitLimits<'_>,
-    ) -> Result<Commit, ServiceError> {
+    ) -> Result<Commit, CommitError> {
         self.check_owner(grant)?;
 
         let large_state = self.newly_large_state(&turn, limits.change_max_bytes);
@@ -59,13 +87,17 @@ impl HeldPartition {
 
         let body = encode_change(&change.rows, limits.change_max_bytes)?;
         check_size("the key's state and timers", change.timed_key_bytes(), limits.change_max_bytes)?;
-        change.check_limits(grant.partition, &self.data, limits.quota_bytes, limits.has_send_reserve)?;
+        change.check_timers()?;
+        admit_sends(&change, has_waited, limits.account)?;
 
-        let excess_bytes = change.excess_bytes(&self.data, limits.quota_bytes);
+        let quota_bytes = limits.account.quota_bytes();
+        let excess_bytes = change.excess_bytes(&self.data, quota_bytes);
         self.data.free_replies(excess_bytes, limits.now);
-        change.check_quota(grant.partition, &self.data, limits.quota_bytes)?;
 
-        Ok(Commit { large_state, ..self.append(grant, change.rows, body, limits.now, limits.quota_bytes) })
+        let has_quota = change.check_quota(grant.partition, &self.data, quota_bytes);
+        has_quota.map_err(|error| CommitError::NoQuota(error, change.growth_bytes()))?;
+
+        Ok(Commit { large_state, ..self.append(grant, change.rows, body, limits.now, quota_bytes) })
     }
 
     fn newly_large_state(&self, turn: &FinishedTurn, change_max_bytes: usize) -> Option<(Arc<str>, usize)> {
@@ -97,9 +129,13 @@ impl HeldPartition {
     }
 }
 
-/// The replies to generated request IDs may take this much in addition to the quota.
-pub(super) fn generated_replies_max_bytes(quota_bytes: u64) -> u64 {
-    quota_bytes / 4
+fn admit_sends(change: &PlannedChange, has_waited: bool, account: &MemoryAccount) -> Result<(), CommitError> {
+    let Some(KeySend { from: key, .. }) = change.sends().next() else { return Ok(()) };
+
+    let backlogs = account.backlogs();
+    let Some(demand) = change.send_demand(&backlogs, has_waited) else { return Ok(()) };
+
+    backlogs.admit(key, &demand).map_err(|shortage| CommitError::HeldUp(demand, shortage))
 }
 
 pub(super) fn encode_change(change: &[Row], max_bytes: usize) -> Result<Bytes, ServiceError> {

@@ -12,8 +12,8 @@ use super::operation::InternalOperation;
 use super::service::StateService;
 use super::store::StateStore;
 use crate::consumer::{
-    AlreadyFailed, ConsumerError, Handler, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream, PositionStore, StreamMessage,
-    StreamOptions, StreamOrigin, StreamPosition,
+    AlreadyFailed, ConsumerError, Handler, HeldUp, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream, PositionStore,
+    StreamMessage, StreamOptions, StreamOrigin, StreamPosition,
 };
 use crate::node::WeakRing;
 use crate::service::{BoxError, Grant, ServiceError};
@@ -75,12 +75,20 @@ impl Handler for StateConsumer {
         let _offered = OfferedMessage { store: &self.store, grant, ticket };
 
         let call = ring.call(&message.key, InternalOperation::Message.name(), postcard::to_stdvec(&ticket)?);
-        let Err(error) = call.timeout(self.timeout).await else { return Ok(()) };
+        let result = call.timeout(self.timeout).await;
 
-        // A call can fail after its turn was applied.
-        let mut held = self.store.owned(grant)?;
+        let mut held = self.store.slot(grant.partition).lock();
         held.offered.remove(&ticket);
 
+        if let Some(message) = held.held_up_messages.get(&*message.key).filter(|message| message.ticket == ticket) {
+            return Err(HeldUp { reason: message.holdup.describe(), resumed: message.resumed.clone() }.into());
+        }
+
+        held.held_up_messages.remove(&*message.key);
+        let Err(error) = result else { return Ok(()) };
+
+        // A call can fail after its turn was applied.
+        held.check_owner(grant)?;
         if held.mark_for(message).is_none() { Ok(()) } else { Err(ServiceError::from(error).into()) }
     }
 }

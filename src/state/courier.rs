@@ -1,7 +1,7 @@
 //! Delivers the committed sends of the partitions that this node owns, and deletes them once their targets have them.
 //!
 //! Each pair of partitions has at most one `delivery` in flight. The next owner repeats whatever was not deleted.
-//! Start at `Courier::run_grant`.
+//! A target that has refused a delivery is *probed* with empty ones until it accepts. Start at `Courier::run_grant`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,12 +10,13 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::budget::InFlightBudget;
 use super::data::due::AttemptQueue;
 use super::data::rows::{MessageId, Row};
-use super::data::send_limits::delivery_max_bytes;
+use super::data::send_limits::short_backlog_bytes;
 use super::data::sends::SendRow;
 use super::delivery::{DeliveryOutcome, SendBatch};
 use super::durability::wait_until_durable;
@@ -27,8 +28,10 @@ use super::store::StateSlot;
 use crate::rpc::{CallError, Rejection};
 use crate::service::{Grant, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{AttemptRecord, Backoff, PartitionId, Version};
+use crate::types::{AttemptRecord, Backoff, PartitionId, Time, Version};
 
+/// The size of a delivery, unless one send is larger.
+const DELIVERY_MAX_BYTES: usize = 256 * 1024;
 const IN_FLIGHT_MIN_BYTES: usize = 1024;
 const IN_FLIGHT_MAX_BYTES: usize = 2 * 1024 * 1024;
 /// The sends that are acknowledged within this time are deleted by one change.
@@ -64,14 +67,32 @@ impl DeliveryProgress {
     }
 }
 
+/// Why an attempt has not delivered its sends.
+#[derive(Clone)]
+enum DeliveryError {
+    /// The target has responded with this reason.
+    Refused(String),
+    Failed(String),
+}
+
+struct Probe {
+    outcome: Result<(), DeliveryError>,
+    ended_at: Time,
+}
+
 pub(super) struct Courier<'a> {
     executor: &'a TurnExecutor,
     budget: InFlightBudget,
+    /// By their targets. All partitions of this node share them.
+    last_probes: Vec<Mutex<Option<Probe>>>,
 }
 
 impl<'a> Courier<'a> {
     pub(super) fn new(executor: &'a TurnExecutor) -> Self {
-        Self { executor, budget: InFlightBudget::new(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES) }
+        let budget = InFlightBudget::new(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES);
+        let last_probes = executor.store.slots().map(|_| Mutex::default()).collect();
+
+        Self { executor, budget, last_probes }
     }
 
     /// Never returns.
@@ -133,7 +154,7 @@ impl<'a> Courier<'a> {
         held.failed_deliveries.remove(&target);
         held.new_targets.insert(target);
 
-        Ok(held.data.sends.usage().is_congested(store.quota_bytes() / 2))
+        Ok(held.data.sends.usage().outgoing_bytes > short_backlog_bytes(store.account.send_account_bytes()) / 2)
     }
 
     fn delete(&self, grant: &Grant, progress: &mut DeliveryProgress) -> Result<(), ServiceError> {
@@ -160,6 +181,7 @@ impl<'a> Courier<'a> {
         let mut queue = AttemptQueue::FirstAttempts;
         let store = &self.executor.store;
         let mut attempts = AttemptRecord::new(store.clock.now());
+        let mut refused_at = None;
 
         loop {
             let Some((batch, version)) = self.read_batch(grant, target, after)? else {
@@ -168,9 +190,17 @@ impl<'a> Courier<'a> {
             };
 
             let Some((last, send)) = batch.sends.last() else { return Ok((target, None)) };
-            let Err(reason) = self.attempt(grant, &batch, version, &send.to, queue).await else {
-                return Ok((target, Some(*last)));
+            let attempt = async {
+                if let Some(refused_at) = refused_at {
+                    self.probe(grant, target, &send.to, refused_at).await?;
+                }
+
+                self.attempt(grant, &batch, version, &send.to, queue).await
             };
+
+            let Err(error) = attempt.await else { return Ok((target, Some(*last))) };
+            refused_at = matches!(error, DeliveryError::Refused(_)).then(|| store.clock.now());
+            let (DeliveryError::Refused(reason) | DeliveryError::Failed(reason)) = error;
 
             if !guard::holds(Guard::SendsInOrder) {
                 after = Some(*last);
@@ -198,7 +228,7 @@ impl<'a> Courier<'a> {
             return Ok(None);
         }
 
-        let max_bytes = delivery_max_bytes(store.quota_bytes()).min(store.change_max_bytes as u64);
+        let max_bytes = DELIVERY_MAX_BYTES.min(store.change_max_bytes) as u64;
         let mut sends = Vec::new();
         let mut bytes = 0;
 
@@ -215,6 +245,25 @@ impl<'a> Courier<'a> {
         Ok(Some((SendBatch { source: grant.partition, source_bytes, sends }, held.data.version())))
     }
 
+    /// Asks whether the target accepts sends again, unless another partition has asked since `refused_at`.
+    async fn probe(
+        &self,
+        grant: &Grant,
+        target: PartitionId,
+        key: &str,
+        refused_at: Time,
+    ) -> Result<(), DeliveryError> {
+        let mut last_probe = self.last_probes[target.index()].lock().await;
+        if let Some(probe) = last_probe.as_ref().filter(|probe| probe.ended_at > refused_at) {
+            return probe.outcome.clone();
+        }
+
+        let outcome = self.call(&SendBatch { source: grant.partition, source_bytes: 0, sends: Vec::new() }, key).await;
+        *last_probe = Some(Probe { outcome: outcome.clone(), ended_at: self.executor.store.clock.now() });
+
+        outcome
+    }
+
     /// `key` is any key of the target.
     async fn attempt(
         &self,
@@ -223,24 +272,33 @@ impl<'a> Courier<'a> {
         version: Version,
         key: &str,
         queue: AttemptQueue,
-    ) -> DeliveryOutcome {
+    ) -> Result<(), DeliveryError> {
         // A delivered send cannot be taken back, so its turn must survive even a power failure.
         if guard::holds(Guard::SendAfterSync) {
-            wait_until_durable(grant, version).await?;
+            wait_until_durable(grant, version).await.map_err(DeliveryError::Failed)?;
         }
 
         let bytes: u64 = batch.sends.iter().map(|(_, send)| send.bytes()).sum();
         let _permit = self.budget.acquire(queue, bytes as usize).await;
 
-        let ring = self.executor.ring().ok_or("the node is starting or leaving")?;
-        let payload = encode(batch).map_err(|error| error.message)?;
+        self.call(batch, key).await
+    }
 
-        match ring.call(key, InternalOperation::Deliver.name(), payload).once().await {
-            Ok(reply) => decode(&reply.payload).map_err(|error| error.message)?,
+    async fn call(&self, batch: &SendBatch, key: &str) -> Result<(), DeliveryError> {
+        let failed = |reason: &str| DeliveryError::Failed(reason.to_owned());
+        let holds_up_turns = Some(true);
+
+        let ring = self.executor.ring().ok_or_else(|| failed("the node is starting or leaving"))?;
+        let payload = encode(&(batch, holds_up_turns)).map_err(|error| failed(&error.message))?;
+
+        let outcome: DeliveryOutcome = match ring.call(key, InternalOperation::Deliver.name(), payload).once().await {
+            Ok(reply) => decode(&reply.payload).map_err(|error| failed(&error.message))?,
             Err(CallError::Service(error)) if Rejection::of(&error).is_unknown_state_command() => {
-                Err("the target's owner runs a release before 0.6; upgrade all nodes".to_owned())
+                return Err(failed("the target's owner runs a release before 0.6; upgrade all nodes"));
             }
-            Err(error) => Err(error.to_string()),
-        }
+            Err(error) => return Err(failed(&error.to_string())),
+        };
+
+        outcome.map_err(DeliveryError::Refused)
     }
 }

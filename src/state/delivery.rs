@@ -1,7 +1,9 @@
 //! The request that passes sends to their target's partition, and that partition's side of it. Start at `accept`.
 //!
 //! A delivery begins with the source's oldest unacknowledged send. Even a late or repeated one therefore leaves no gap
-//! above the mark.
+//! above the mark. One without sends only asks whether the partition would accept any.
+//!
+//! A full key is no reason to refuse, because that would hold back the source's sends to all keys of the partition.
 
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use super::data::sends::{KeySend, SendRow};
 use super::durability::{self, CommitRule};
 use super::executor::TurnExecutor;
 use super::held::HeldPartition;
-use super::inspection::{decode, encode};
+use super::inspection::{decode_extended, encode};
 use super::store::StateStore;
 use super::transition::TurnOutcome;
 use crate::rpc::Rejection;
@@ -26,7 +28,7 @@ pub(super) type DeliveryOutcome = Result<(), String>;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SendBatch {
     pub(super) source: PartitionId,
-    /// The size of all sends that wait in the source.
+    /// The size of all sends that wait in the source. Only release 0.6 reads it.
     pub(super) source_bytes: u64,
     /// In the order of their positions.
     pub(super) sends: Vec<(MessageId, Arc<KeySend>)>,
@@ -39,7 +41,9 @@ pub(super) async fn accept(
     grant: &Grant,
     request: &Request,
 ) -> Result<(TurnOutcome, Option<Preparation>), ServiceError> {
-    let SendBatch { source, source_bytes, mut sends } = decode(&request.payload)?;
+    let (SendBatch { source, mut sends, .. }, holds_up_turns) = decode_extended::<_, bool>(&request.payload)?;
+    let is_probe = sends.is_empty();
+
     let respond = |outcome: DeliveryOutcome, version, waits: bool| {
         let synced = if waits { durability::commit_wait(grant, CommitRule::Synced, version, false) } else { None };
         Ok((encode(&outcome), synced))
@@ -55,21 +59,26 @@ pub(super) async fn accept(
         sends.retain(|(position, _)| Some(position) > mark);
     }
 
-    let Some(&(through, _)) = sends.last() else {
+    let is_repeat = sends.is_empty() && !is_probe;
+    if is_repeat {
         let version = held.data.version();
         drop(held);
 
         return respond(Ok(()), version, guard::holds(Guard::AckAfterSync));
-    };
+    }
 
-    if let Some(obstacle) = find_obstacle(&executor.store, &held, source_bytes) {
+    let store = &executor.store;
+    let full_key = || if holds_up_turns == Some(true) { None } else { find_full_key(store, &held, &sends) };
+    if let Some(obstacle) = find_obstacle(store, &held).or_else(full_key) {
         return respond(Err(format!("partition {} {obstacle}", grant.partition)), Version::default(), false);
     }
+
+    let Some(&(through, _)) = sends.last() else { return respond(Ok(()), Version::default(), false) };
 
     let version = held.next_version(grant);
     let receive = |(index, (_, send))| SendRow::Received { position: MessageId { version, index }, send };
     let rows = (0..).zip(sends).map(receive).chain([SendRow::Mark { source, through }]);
-    executor.store.commit_rows_to(held, grant, rows.map(Row::Send).collect())?;
+    store.commit_rows_to(held, grant, rows.map(Row::Send).collect())?;
 
     respond(Ok(()), version, guard::holds(Guard::AckAfterSync))
 }
@@ -86,7 +95,7 @@ async fn check_replicas(executor: &TurnExecutor, grant: &Grant, request: &Reques
     admitted.await.map_err(cause_of)
 }
 
-fn find_obstacle(store: &StateStore, held: &HeldPartition, source_bytes: u64) -> Option<String> {
+fn find_obstacle(store: &StateStore, held: &HeldPartition) -> Option<String> {
     if held.data.is_importing() {
         return Some("waits for an import to finish".to_owned());
     }
@@ -95,11 +104,16 @@ fn find_obstacle(store: &StateStore, held: &HeldPartition, source_bytes: u64) ->
         return Some("is held by an export".to_owned());
     }
 
-    let sends = &held.data.sends;
-    if sends.usage().admits_delivery(source_bytes, store.quota_bytes()) {
-        return None;
-    }
+    let is_overflowing = store.account.is_overflowing(store.change_max_bytes);
+    is_overflowing.then(|| "is on a node that has no room for more sends; see 'nats-ring alerts'".to_owned())
+}
 
-    let cause = sends.due.failing_keys().next().map(|key| format!(", and a send to its key '{key:.64}' is failing"));
-    Some(format!("has no room for more sends{}", cause.unwrap_or_default()))
+/// Only a refusal stops a node of release 0.6 from sending to a full key. A key with an empty inbox accepts, because
+/// its backlog is then at its senders.
+fn find_full_key(store: &StateStore, held: &HeldPartition, sends: &[(MessageId, Arc<KeySend>)]) -> Option<String> {
+    let backlogs = store.account.backlogs();
+    let key = backlogs.busiest_target(sends.iter().map(|(_, send)| &**send))?;
+
+    let is_full = backlogs.of(key) > backlogs.room().backlog_max_bytes() && held.data.sends.next_for(key).is_some();
+    is_full.then(|| format!("has no room for more sends to its key '{key:.64}', which is full"))
 }

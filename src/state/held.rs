@@ -11,9 +11,10 @@ use uuid::Uuid;
 use super::data::attempts::CallAttempts;
 use super::data::due::{DueKind, Stall};
 use super::data::frozen::FrozenPartition;
+use super::data::holdup::Holdup;
 use super::data::partition::PartitionState;
 use super::data::rows::{MarkRow, MessageId};
-use super::data::sends::KeySend;
+use super::data::sends::{KeySend, SendUsage};
 use crate::consumer::StreamMessage;
 use crate::service::{Grant, ServiceError};
 use crate::types::{AttemptRecord, Epoch, ErrorCode, PartitionId, Time, Version};
@@ -21,6 +22,8 @@ use crate::types::{AttemptRecord, Epoch, ErrorCode, PartitionId, Time, Version};
 /// The number of exports that can read one partition at once, and how long the copy of one is kept without a request.
 const FROZEN_MAX: usize = 4;
 const FROZEN_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A message that is resumed and has not run within this time has been skipped, or its consumer has stopped.
+const RESUMED_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Identifies one attempt to handle a stream message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -40,6 +43,38 @@ struct ChangeSignal {
 impl Drop for ChangeSignal {
     fn drop(&mut self) {
         self.changed.cancel();
+    }
+}
+
+/// The kinds of work that wait for room, because they have no caller to retry them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WorkKind {
+    Due(DueKind),
+    Message,
+}
+
+impl WorkKind {
+    pub(super) const ALL: [Self; 3] = [Self::Due(DueKind::Timer), Self::Due(DueKind::Send), Self::Message];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Due(DueKind::Timer) => "timer",
+            Self::Due(DueKind::Send) => "send",
+            Self::Message => "message",
+        }
+    }
+}
+
+/// A stream message that is held up. Its consumer continues when this is resumed or dropped.
+pub(super) struct HeldUpMessage {
+    pub(super) ticket: MessageTicket,
+    pub(super) holdup: Holdup,
+    pub(super) resumed: CancellationToken,
+}
+
+impl Drop for HeldUpMessage {
+    fn drop(&mut self) {
+        self.resumed.cancel();
     }
 }
 
@@ -64,6 +99,12 @@ pub(super) struct HeldPartition {
     pub(super) attempts: CallAttempts,
     /// The stream messages that wait for their turns, or are in them.
     pub(super) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
+    /// By their keys.
+    pub(super) held_up_messages: BTreeMap<Arc<str>, HeldUpMessage>,
+    /// The keys whose timer or send has failed for lack of quota, each with the bytes that it needs.
+    pub(super) awaiting_quota: BTreeMap<Arc<str>, u64>,
+    /// The size of the sends as the node's account knows it.
+    pub(super) recorded_sends: SendUsage,
     /// The copies that exports are reading, each with the time of its last use.
     frozen: Vec<(Arc<FrozenPartition>, Time)>,
     watched_keys: BTreeMap<Arc<str>, ChangeSignal>,
@@ -74,7 +115,9 @@ pub(super) struct HeldPartition {
 impl HeldPartition {
     /// Replaces the data, and ends ownership. Returns the former contents.
     pub(super) fn reset(&mut self, data: PartitionState) -> Self {
-        std::mem::replace(self, Self { data, resets: self.resets + 1, ..Self::default() })
+        let Self { recorded_sends, resets, .. } = *self;
+
+        std::mem::replace(self, Self { data, recorded_sends, resets: resets + 1, ..Self::default() })
     }
 
     /// Forgets this owner's attempts, and wakes its watchers.
@@ -83,6 +126,8 @@ impl HeldPartition {
         self.failed_messages.clear();
         self.failed_deliveries.clear();
         self.watched_keys.clear();
+        self.held_up_messages.clear();
+        self.awaiting_quota.clear();
         self.attempts = CallAttempts::default();
 
         DueKind::ALL.into_iter().for_each(|kind| self.data.due(kind).reset());
@@ -150,10 +195,64 @@ impl HeldPartition {
         self.failed_messages.values_mut().for_each(|attempts| attempts.retry_at = time);
     }
 
-    /// The outgoing sends whose delivery has failed.
-    pub(super) fn undelivered(&self) -> impl Iterator<Item = (&KeySend, &AttemptRecord)> {
-        self.failed_deliveries.iter().flat_map(|(target, failure)| {
-            self.data.sends.outgoing_to(*target, None).map(move |(_, send)| (&**send, failure))
+    pub(super) fn holdups(&self) -> impl Iterator<Item = (WorkKind, &Arc<str>, &Holdup)> {
+        let of_kind = |kind| self.data.due_index(kind).holdups().map(move |(key, it)| (WorkKind::Due(kind), key, it));
+        let messages = self.held_up_messages.iter().map(|(key, message)| (WorkKind::Message, key, &message.holdup));
+
+        DueKind::ALL.into_iter().flat_map(of_kind).chain(messages)
+    }
+
+    pub(super) fn holdup_of(&self, kind: WorkKind, key: &str) -> Option<&Holdup> {
+        match kind {
+            WorkKind::Due(kind) => self.data.due_index(kind).holdup_of(key),
+            WorkKind::Message => self.held_up_messages.get(key).map(|message| &message.holdup),
+        }
+    }
+
+    /// Lets the key's work run again, if it is held up.
+    pub(super) fn resume(&mut self, kind: WorkKind, key: &Arc<str>, now: Time) {
+        match (kind, self.held_up_messages.get_mut(key)) {
+            (WorkKind::Due(kind), _) => self.data.due(kind).resume(key, now),
+            (WorkKind::Message, Some(message)) => {
+                message.holdup.resume(now);
+                message.resumed.cancel();
+            }
+            (WorkKind::Message, None) => {}
+        }
+    }
+
+    /// Ends the backoff of as many timers and sends as now fit in the quota.
+    pub(super) fn retry_within_quota(&mut self, quota_bytes: u64, now: Time) {
+        let Self { awaiting_quota, data, .. } = self;
+        let mut free_bytes = quota_bytes.saturating_sub(data.usage().total_bytes());
+
+        awaiting_quota.retain(|key, bytes| {
+            let fits = *bytes + data.message_bytes_of(key) <= free_bytes;
+            if fits {
+                free_bytes -= *bytes;
+                DueKind::ALL.into_iter().for_each(|kind| data.due(kind).retry_now(key, now));
+            }
+
+            !fits && DueKind::ALL.into_iter().any(|kind| data.due_index(kind).attempts_of(key).is_some())
+        });
+    }
+
+    /// For each target to which a delivery has failed, the oldest outgoing send.
+    fn undelivered(&self) -> impl Iterator<Item = (&KeySend, &AttemptRecord)> {
+        self.failed_deliveries.iter().filter_map(|(target, failure)| {
+            self.data.sends.outgoing_to(*target, None).next().map(|(_, send)| (&**send, failure))
+        })
+    }
+
+    /// Names the key's next timer or send.
+    pub(super) fn describe_work(&self, kind: DueKind, key: &Arc<str>) -> Option<String> {
+        if kind == DueKind::Send {
+            return Some(self.data.sends.next_for(key)?.1.describe());
+        }
+
+        Some(match &self.data.entry(key).timers.earliest()?.name {
+            Some(name) => format!("the timer '{name:.64}' of key '{key:.64}'"),
+            None => format!("the timer of key '{key:.64}'"),
         })
     }
 
@@ -171,13 +270,8 @@ impl HeldPartition {
             return Some(Stall { due_at: Time::ZERO, description });
         }
 
-        let timer = data.timers.describe_stall(now, |key| match &data.entry(key).timers.earliest()?.name {
-            Some(name) => Some(format!("the timer '{name:.64}' of key '{key:.64}'")),
-            None => Some(format!("the timer of key '{key:.64}'")),
-        });
-
-        let send = data.sends.due.describe_stall(now, |key| Some(data.sends.next_for(key)?.1.describe()));
-        timer.into_iter().chain(send).min().or_else(|| self.describe_delivery_stall(now))
+        let stall_of = |kind| data.due_index(kind).describe_stall(now, |key| self.describe_work(kind, key));
+        DueKind::ALL.into_iter().filter_map(stall_of).min().or_else(|| self.describe_delivery_stall(now))
     }
 
     fn describe_delivery_stall(&self, now: Time) -> Option<Stall> {
@@ -226,12 +320,27 @@ impl HeldPartition {
         self.frozen.retain(|(frozen, _)| frozen.version != version);
     }
 
+    pub(super) fn frozen_bytes(&self) -> u64 {
+        self.frozen.iter().map(|(frozen, _)| frozen.bytes).sum()
+    }
+
+    /// Keeps only the copy that was used last. The exports of the others start again.
+    pub(super) fn drop_older_frozen(&mut self) {
+        let last_used = self.frozen.drain(..).max_by_key(|(_, last_used)| *last_used);
+
+        self.frozen.extend(last_used);
+    }
+
     /// Drops the replies whose retention has ended, and what abandoned exports and watches have left.
     pub(super) fn expire(&mut self, now: Time) {
         self.data.replies.expire(now);
         self.frozen.retain(|(_, last_used)| now.since(*last_used) < FROZEN_IDLE_TIMEOUT);
         self.holds.retain(|_, until| now < *until);
         self.watched_keys.retain(|_, signal| now < signal.expires_at);
+
+        let is_abandoned =
+            |holdup: &Holdup| holdup.is_resumed && now.since(holdup.changed_at) > RESUMED_MESSAGE_TIMEOUT;
+        self.held_up_messages.retain(|_, message| !is_abandoned(&message.holdup));
     }
 
     pub(super) fn next_version(&self, grant: &Grant) -> Version {

@@ -9,9 +9,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::data::partition::{KeyEntry, PartitionState};
+use super::data::rows::MessageId;
 use crate::rpc::{CallError, Rejection};
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, SharedSort, Time};
+use crate::types::{ErrorCode, PartitionId, SharedSort, Time};
 
 /// The size of a listed key apart from its name.
 const SUMMARY_OVERHEAD_BYTES: usize = 32;
@@ -107,6 +108,18 @@ impl ListRequest {
         page
     }
 }
+
+/// Asks a partition for its outgoing sends to one key.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct UndeliveredRequest {
+    pub(super) to: String,
+    pub(super) target: PartitionId,
+    /// Leaves out later sends.
+    pub(super) through: Option<MessageId>,
+}
+
+/// The positions of the first and the last of those sends, if there are any.
+pub(super) type UndeliveredRange = Option<(MessageId, MessageId)>;
 
 pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, ServiceError> {
     postcard::to_stdvec(message).map(Bytes::from).map_err(ServiceError::internal)

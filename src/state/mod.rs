@@ -37,7 +37,7 @@
 //! # Layout
 //! - The API: `builder` starts a node, and `handler` and `turn` are what an application implements and uses.
 //! - Operators: `client` sends the messages in `inspection`. The owner changes a key in `repair`, and reads it in
-//!   `queries`, whose `report` includes the `recent_turns`.
+//!   `queries`, whose `report` includes the `recent_turns`. `discard` drops the sends that wait for a key.
 //! - `watch` follows the replies of reads.
 //! - `backup` serves and requests exports and imports.
 //! - `data` has a partition's contents and their format.
@@ -48,19 +48,24 @@
 //! - Output: `publisher` passes messages to the `subjects` that are allowed, through `streams`. `courier` passes sends
 //!   to their targets' partitions, in a `delivery`. Each has a `budget`.
 //! - The `scheduler` requests the turns of timers and sends, and `consumption` those of stream messages.
+//! - Memory: the `account` divides it, and `room_reports` tell the other nodes. A turn that finds no room for its sends
+//!   waits for `resumption`, and `congestion` explains why.
 //!
 //! Every turn, also that of a timer, send or message, is a call through the ring. The ring therefore serialises the
 //! turns of a key, and waits for them before a handoff.
 
+mod account;
 mod backup;
 mod budget;
 mod builder;
 mod client;
 mod commit;
+mod congestion;
 mod consumption;
 mod courier;
 mod data;
 mod delivery;
+mod discard;
 mod durability;
 mod executor;
 mod full_reply;
@@ -75,6 +80,8 @@ mod queries;
 mod recent_turns;
 mod repair;
 mod report;
+mod resumption;
+mod room_reports;
 mod scheduler;
 mod service;
 mod stats;
@@ -101,6 +108,7 @@ pub use watch::hub::ReplyStream;
 
 #[cfg(feature = "cli")]
 pub(crate) use self::{
+    account::sends_max_bytes,
     backup::plan::{FileSummary, ImportPlan},
     backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus},
     builder::{DEDUP_WINDOWS, StateSettings},

@@ -72,7 +72,8 @@ operations! {
     /// Takes the `MessageTicket` of a stream message that the owner's consumer has offered, and runs its turn. The
     /// consumer waits for the position that follows the message.
     Message = "$message", Write, None;
-    /// Takes a `SendBatch` for the partition of the call's key, and returns a `DeliveryOutcome`.
+    /// Takes a `SendBatch` for the partition of the call's key, extended by whether its sender holds up the turns that
+    /// send to a full key. Returns a `DeliveryOutcome`.
     Deliver = "$deliver", UnqueuedWrite, None;
 
     /// Takes a `WatchedRead`, and returns a `WatchedOutcome`.
@@ -86,6 +87,8 @@ operations! {
     List = "$list", UnqueuedRead, Commit;
     /// Like `List`, for the keys with a failing timer, send or message.
     Failing = "$failing", UnqueuedRead, Commit;
+    /// Takes an `UndeliveredRequest` for the partition of the call's key, and returns an `UndeliveredRange`.
+    Undelivered = "$undelivered", UnqueuedRead, Commit;
 
     /// Takes the new state as JSON text.
     Set = "$set", Write, Commit;
@@ -94,7 +97,7 @@ operations! {
     /// Returns whether the key had a message that could not be published, or a failing send. The extension describes
     /// that send.
     Skip = "$skip", Write, Commit;
-    /// Discards the key's waiting sends, and returns their number.
+    /// Discards the sends that the key has received, and returns their number.
     Discard = "$discard", Write, Commit;
 
     /// Takes a prefix. Returns the `StateCensus` of the key's partition, extended by its `details`.

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::data::due::DueKind;
 use super::executor::TurnExecutor;
 use super::full_reply::split_headers;
-use super::held::HeldPartition;
-use super::inspection::{self, ListRequest};
+use super::held::{HeldPartition, WorkKind};
+use super::inspection::{self, ListRequest, UndeliveredRange, UndeliveredRequest};
 use super::report::{EventKind, KeyReport, WaitingWork, shortened};
 use super::store::StateStore;
 use super::transition::{OwnerResult, UncommittedOutcome};
@@ -26,6 +27,7 @@ pub(super) fn list(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerRe
     Ok(UncommittedOutcome { outcome: inspection::encode(&page), version: held.data.version() })
 }
 
+/// Leaves out the keys that only wait, for a full key or for a delivery, because repairing those would not help.
 pub(super) fn list_failing(
     store: &StateStore,
     consumer: Option<&PartitionTasks>,
@@ -40,13 +42,23 @@ pub(super) fn list_failing(
     keys.extend(with_failing_message.iter().map(String::as_str));
     keys.extend(held.data.timers.failing_keys());
     keys.extend(held.data.sends.due.failing_keys());
-    keys.extend(held.undelivered().map(|(send, _)| &*send.from));
     keys.extend(held.publish_failures().map(|(key, _)| key));
 
     let entries = keys.range::<str, _>(request.range()).map(|key| (*key, held.data.entry(key)));
     let page = request.page_of(entries, store.change_max_bytes, store.clock.now());
 
     Ok(UncommittedOutcome { outcome: inspection::encode(&page), version: held.data.version() })
+}
+
+pub(super) fn find_undelivered(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerResult {
+    let UndeliveredRequest { to, target, through } = inspection::decode(payload)?;
+    let held = store.owned(grant)?;
+
+    let to_key = held.data.sends.outgoing_to(target, None).filter(|(_, send)| *send.to == *to);
+    let mut positions = to_key.map(|(position, _)| position).take_while(|at| through.is_none_or(|last| *at <= last));
+    let range: UndeliveredRange = positions.next().map(|first| (first, positions.last().unwrap_or(first)));
+
+    Ok(UncommittedOutcome { outcome: inspection::encode(&range), version: held.data.version() })
 }
 
 pub(super) fn get(
@@ -65,12 +77,17 @@ pub(super) fn get(
     let turns = executor.recent_turns.of_key(key);
 
     let held = executor.store.owned(grant)?;
+    let with_holdup = |kind, work: Option<WaitingWork>| {
+        let waits_for = held.holdup_of(kind, key).map(|holdup| shortened(&holdup.demand.target));
+        work.map(|work| WaitingWork { waits_for, ..work })
+    };
+
     let waiting = [
         calls,
-        waiting_timer(&held, key, now),
-        messages,
+        with_holdup(WorkKind::Due(DueKind::Timer), waiting_timer(&held, key, now)),
+        with_holdup(WorkKind::Message, messages),
         waiting_publishes(&held, key, now),
-        received_sends(&held, key, now),
+        with_holdup(WorkKind::Due(DueKind::Send), received_sends(&held, key, now)),
         outgoing_sends(&held, key, now),
     ];
 

@@ -12,14 +12,14 @@ use super::data::sends::KeySend;
 use super::durability;
 use super::executor::TurnExecutor;
 use super::handler::TurnOutput;
-use super::held::HeldPartition;
+use super::held::{HeldPartition, WorkKind};
 use super::inspection;
 use super::operation::InternalOperation;
 use super::transition::{OwnerResult, TurnCommand, TurnStart};
 use super::turn::{TimerUpdate, TurnEffects, Update};
 use super::validation::parse_key;
 use crate::service::{CallerHeaders, Grant, Request, ServiceError};
-use crate::types::{NOT_EXECUTED, describe_json_error};
+use crate::types::{ErrorCode, NOT_EXECUTED, describe_json_error};
 
 impl TurnExecutor {
     /// A repair is a write without the handler. It is deduplicated, because a late duplicate would undo newer turns.
@@ -52,6 +52,7 @@ impl TurnExecutor {
 
         if changes_state {
             self.handler.on_repair(&key);
+            WorkKind::ALL.into_iter().for_each(|kind| self.store.resume(grant.partition, kind, &key));
 
             let mut held = self.store.slot(grant.partition).lock();
             DueKind::ALL.into_iter().for_each(|kind| held.data.due(kind).retry_now(&key, self.store.clock.now()));
@@ -77,19 +78,27 @@ fn plan_deletion(held: &HeldPartition, key: &str, payload: &[u8]) -> Result<Turn
     Ok(TurnOutput { reply, effects })
 }
 
-/// An outgoing send stays unless its delivery has failed, because its target may have it already.
+/// Fails for a key that only waits for a full one, because nothing is wrong with its sends. That key has a longer
+/// backlog, so the operator who follows the errors arrives at the cause.
 fn plan_discard(held: &HeldPartition, key: &Arc<str>) -> Result<TurnOutput, ServiceError> {
     const LOGGED_SENDS_MAX: usize = 100;
 
-    let received = held.data.sends.received_by(key).map(|(_, received)| &*received.send);
-    let undelivered = held.undelivered().map(|(send, _)| send).filter(|send| send.from == *key);
-    let sends = Vec::from_iter(received.chain(undelivered));
-    sends.iter().take(LOGGED_SENDS_MAX).for_each(|send| log_skipped(send));
+    let sends = &held.data.sends;
+    if let Some(full_key) = sends.due.holdup_of(key).and_then(|holdup| holdup.full_key()) {
+        let message = format!(
+            "the sends to key '{key:.128}' are not failing, and only wait for key '{full_key:.128}', which is full; \
+             look at that key with 'nats-ring state get'"
+        );
 
-    let discards_sends = (!sends.is_empty()).then(|| held.failed_deliveries.keys().copied().collect());
-    let reply = inspection::encode(&(sends.len() as u64))?;
+        return Err(ServiceError::not_executed(ErrorCode::PreconditionFailed, message));
+    }
 
-    Ok(TurnOutput { reply, effects: TurnEffects { discards_sends, ..TurnEffects::default() } })
+    sends.received_by(key).take(LOGGED_SENDS_MAX).for_each(|(_, received)| log_skipped(&received.send));
+
+    let count = sends.received_by(key).count() as u64;
+    let effects = TurnEffects { discards_sends: count > 0, ..TurnEffects::default() };
+
+    Ok(TurnOutput { reply: inspection::encode(&count)?, effects })
 }
 
 /// Only work that has failed is discarded, because any other may be about to succeed.

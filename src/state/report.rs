@@ -29,6 +29,11 @@ impl KeyReport {
     pub fn is_failing(&self) -> bool {
         self.waiting.iter().any(|work| work.last_error.is_some())
     }
+
+    /// Whether a timer, send or message of the key waits until there is room for its sends.
+    pub fn is_held_up(&self) -> bool {
+        self.waiting.iter().any(|work| work.waits_for.is_some())
+    }
 }
 
 /// A kind of work for a key.
@@ -78,6 +83,9 @@ pub struct WaitingWork {
     pub last_error: Option<String>,
     /// The time until the next attempt. Zero if that is due or running.
     pub next_attempt: Duration,
+    /// The start of the key to which the item's turn sends, while it is held up for lack of room. That is no failure.
+    #[serde(default)]
+    pub waits_for: Option<String>,
 }
 
 impl WaitingWork {
@@ -92,6 +100,7 @@ impl WaitingWork {
             attempts: 0,
             last_error: None,
             next_attempt: Duration::ZERO,
+            waits_for: None,
         }
     }
 }

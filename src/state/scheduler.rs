@@ -216,7 +216,11 @@ impl DueScheduler<'_> {
         let store = &self.executor.store;
         let now = store.clock.now();
 
-        if let Some(error) = &failure {
+        // An attempt that was held up has ended already, and has not failed.
+        let retry_at =
+            store.slot(partition).lock().data.due(self.kind).finish_attempt(&attempt, failure.as_deref(), now);
+
+        if let Some(error) = failure.filter(|_| retry_at.is_some()) {
             failures.fetch_add(1, Ordering::Relaxed);
 
             if let Some(suppressed) = warnings.pass(now) {
@@ -224,7 +228,6 @@ impl DueScheduler<'_> {
             }
         }
 
-        let retry_at = store.slot(partition).lock().data.due(self.kind).finish_attempt(attempt, failure, now);
         AttemptEnd { queue, retry_at }
     }
 }

@@ -40,8 +40,6 @@ const QUOTA_LABEL: &str = "state-quota-";
 const RELEASE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a handoff waits for the messages that are being published. Calls are parked meanwhile.
 const RELEASE_PUBLISH_TIMEOUT: Duration = RELEASE_ACK_TIMEOUT.saturating_add(Duration::from_secs(1));
-/// The replication logs may take this fraction (1/n) of the node's memory.
-const LOG_MEMORY_DIVISOR: u64 = 8;
 
 pub(crate) struct StateService {
     pub(super) executor: TurnExecutor,
@@ -70,7 +68,7 @@ impl StateService {
 
     #[cfg(feature = "cli")]
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.executor.store.memory_bytes
+        self.executor.store.account.memory_bytes()
     }
 
     /// When the outcome of the operation may be shown. `None` for at once.
@@ -117,6 +115,7 @@ impl StateService {
             }
             Some(Operation::Get) => queries::get(executor, consumer, grant, &request)?,
             Some(Operation::List) => queries::list(store, grant, payload)?,
+            Some(Operation::Undelivered) => queries::find_undelivered(store, grant, payload)?,
             Some(Operation::Failing) => queries::list_failing(store, consumer, grant, payload)?,
             Some(
                 repair
@@ -249,7 +248,7 @@ impl Service for StateService {
     }
 
     fn share_memory(&self, _retained_bytes: u64) -> Option<u64> {
-        Some(self.executor.store.memory_bytes / LOG_MEMORY_DIVISOR)
+        Some(self.executor.store.account.log_bytes())
     }
 
     fn vitals(&self) -> Vitals {
@@ -262,6 +261,8 @@ impl Service for StateService {
             membership: Some(self),
             key_queue: Some(self),
             plain_headers: Some(self),
+            memory_bytes: Some(self.executor.store.account.memory_bytes()),
+            needs_working_log: true,
             ..BuiltinHooks::default()
         }
     }
@@ -317,7 +318,7 @@ impl MembershipHooks for StateService {
     /// Any member may come to hold any partition, so the smallest quota applies.
     fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
         let quotas = labels.keys().filter_map(|label| label.strip_prefix(QUOTA_LABEL)?.parse().ok());
-        self.executor.store.set_quota_bytes(quotas.fold(self.own_quota_bytes, u64::min));
+        self.executor.store.account.set_quota_bytes(quotas.fold(self.own_quota_bytes, u64::min));
     }
 
     fn exclusive_kind(&self) -> Option<&'static str> {

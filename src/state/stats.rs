@@ -1,16 +1,16 @@
 //! The statistics of a stateful node, for metrics, alerts and the web UI.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::Serialize;
 
+use super::congestion::Congestion;
 use super::data::partition::PartitionState;
 use super::store::StateStore;
 use super::transition::TurnKind;
 use crate::health::Vitals;
-use crate::types::{NodeName, PartitionId, SharedSort, Time};
+use crate::types::{NodeName, PartitionId, Time};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
@@ -102,7 +102,7 @@ impl StateStats {
 
         let now = store.clock.now();
         let mut stall = store.oldest_departed_stall();
-        let mut congestion = None;
+        let mut congestion = Congestion::new(&store.account.backlogs());
         let mut needs_sends_label = false;
 
         for (partition, slot) in store.slots() {
@@ -125,7 +125,7 @@ impl StateStats {
 
             stall = stall.into_iter().chain(held.describe_stall(now)).min();
             needs_sends_label |= data.needs_sends_label();
-            congestion = congestion.or_else(|| describe_congestion(partition, data, stats.quota_bytes));
+            congestion.observe(&held, now);
 
             let used_bytes = data.usage().total_bytes();
             if used_bytes > stats.fullest_partition_bytes || stats.quota_pressure.is_none() {
@@ -137,9 +137,9 @@ impl StateStats {
         }
 
         let rollback = if needs_sends_label { older_member.map(describe_rollback) } else { None };
-        let stall = stall.map(|stall| stall.description);
+        let stall = congestion.describe(stall.map(|stall| stall.description));
 
-        stats.stall = rollback.or(stall).or(congestion).or_else(|| store.stream_problem());
+        stats.stall = rollback.or(stall).or_else(|| store.stream_problem());
         stats
     }
 
@@ -173,27 +173,4 @@ fn describe_rollback(node: &NodeName) -> String {
         "{node} runs a release before 0.6, and cannot replicate sends or named timers; upgrade or remove it, and \
          stop no other node until then"
     )
-}
-
-fn describe_congestion(partition: PartitionId, data: &PartitionState, quota_bytes: u64) -> Option<String> {
-    const NAMED_KEYS_MAX: usize = 3;
-    /// The partition is locked meanwhile.
-    const COUNTED_SENDS_MAX: usize = 10_000;
-
-    if !data.sends.usage().is_congested(quota_bytes) {
-        return None;
-    }
-
-    let mut counts = BTreeMap::<&str, u64>::new();
-    data.sends.keys().take(COUNTED_SENDS_MAX).for_each(|key| *counts.entry(key).or_default() += 1);
-
-    let mut counts = Vec::from_iter(counts);
-    counts.shared_sort_by_key(|(_, count)| *count);
-    let busiest = counts.iter().rev().take(NAMED_KEYS_MAX).map(|(key, _)| format!("key '{key:.64}'"));
-
-    Some(format!(
-        "calls cannot send in partition {partition}, where {} sends are waiting; the most are at {}",
-        data.sends.len(),
-        Vec::from_iter(busiest).join(", ")
-    ))
 }

@@ -9,19 +9,19 @@ use bytes::Bytes;
 use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use super::commit::{Commit, CommitLimits, encode_change, generated_replies_max_bytes};
+use super::account::{MemoryAccount, generated_replies_max_bytes};
+use super::commit::{Commit, CommitError, CommitLimits, encode_change};
 use super::data::change::FinishedTurn;
 use super::data::due::{AttemptQueue, DueKind, Stall};
 use super::data::partition::PartitionState;
 use super::data::rows::{self, Row};
-use super::data::send_limits::reserve_bytes;
 use super::data::snapshot::SnapshotCursor;
-use super::held::HeldPartition;
+use super::held::{HeldPartition, WorkKind};
 use super::transition::OpenTurn;
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::{Clock, PartitionCount, PartitionId, Time, Version};
 
-/// Freeing more keys than this would stall the caller for milliseconds.
+/// Freeing more keys and sends than this would stall the caller for milliseconds.
 const KEYS_FREED_INLINE_MAX: usize = 10_000;
 /// A node reports a stall for this long after the partition has left, which gives the next owner time to report it.
 const STALL_OVERLAP: Duration = Duration::from_secs(20);
@@ -33,8 +33,6 @@ pub(super) struct StateSlot {
     pub(super) has_messages: Notify,
     /// Notified when there may be new sends to deliver.
     pub(super) has_sends: Notify,
-    /// The part of the node's reserve that the partition's sends use. For a replica, it can be a second old.
-    excess_send_bytes: AtomicU64,
     /// Shared by the publisher from when it sends a message until it has deleted that message.
     pub(super) publishing: RwLock<()>,
 }
@@ -84,13 +82,13 @@ pub(super) struct StateStore {
     partitions: PartitionCount,
     slots: Vec<StateSlot>,
     pub(super) clock: Arc<dyn Clock>,
-    /// The smallest quota that any member has.
-    quota_bytes: AtomicU64,
-    pub(super) memory_bytes: u64,
+    pub(super) account: MemoryAccount,
     /// A change must fit in one message.
     pub(super) change_max_bytes: usize,
     /// By `DueKind`.
     alarms: [DueAlarm; 2],
+    /// Notified when a turn is held up.
+    pub(super) has_holdups: Notify,
     /// Why a stream that turns publish to is unfit for that.
     stream_problem: Mutex<Option<String>>,
     /// The stalls of partitions that have left, each with the time until which it is reported.
@@ -101,18 +99,17 @@ impl StateStore {
     pub(super) fn new(
         partitions: PartitionCount,
         clock: Arc<dyn Clock>,
-        quota_bytes: u64,
-        memory_bytes: u64,
+        account: MemoryAccount,
         change_max_bytes: usize,
     ) -> Self {
         Self {
             partitions,
             slots: partitions.ids().map(|_| StateSlot::default()).collect(),
             clock,
-            quota_bytes: AtomicU64::new(quota_bytes),
-            memory_bytes,
+            account,
             change_max_bytes,
             alarms: DueKind::ALL.map(|_| DueAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() }),
+            has_holdups: Notify::new(),
             stream_problem: Mutex::default(),
             departed_stalls: Mutex::default(),
         }
@@ -132,11 +129,7 @@ impl StateStore {
     }
 
     pub(super) fn quota_bytes(&self) -> u64 {
-        self.quota_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_quota_bytes(&self, bytes: u64) {
-        self.quota_bytes.store(bytes, Ordering::Relaxed);
+        self.account.quota_bytes()
     }
 
     pub(super) fn stream_problem(&self) -> Option<String> {
@@ -155,15 +148,31 @@ impl StateStore {
         self.departed_stalls().iter().map(|(stall, _)| stall).min().cloned()
     }
 
-    /// Locks no partition.
-    pub(super) fn has_send_reserve(&self) -> bool {
-        let used_bytes: u64 = self.slots.iter().map(|slot| slot.excess_send_bytes.load(Ordering::Relaxed)).sum();
-
-        used_bytes < reserve_bytes(self.quota_bytes(), self.memory_bytes)
+    /// Must follow every change of a partition's data, and of whether this node owns it.
+    fn record_sends(&self, held: &mut HeldPartition) {
+        held.data.sends.set_counted(held.grant.is_some());
+        self.account.record_sends(&mut held.data.sends, &mut held.recorded_sends);
     }
 
-    fn record_send_usage(&self, slot: &StateSlot, data: &PartitionState) {
-        slot.excess_send_bytes.store(data.sends.usage().excess_bytes(self.quota_bytes()), Ordering::Relaxed);
+    /// Replaces the partition's data, and ends ownership. Returns the former contents.
+    fn reset(&self, held: &mut HeldPartition, data: PartitionState) -> HeldPartition {
+        held.grant = None;
+        self.record_sends(held);
+
+        let former = held.reset(data);
+        self.record_sends(held);
+
+        former
+    }
+
+    /// Lets the key's work run again, if it is held up.
+    pub(super) fn resume(&self, partition: PartitionId, kind: WorkKind, key: &Arc<str>) {
+        let now = self.clock.now();
+        self.slot(partition).lock().resume(kind, key, now);
+
+        if let WorkKind::Due(kind) = kind {
+            self.alarm(kind).bring_forward(now);
+        }
     }
 
     pub(super) fn own(&self, grant: &Grant) {
@@ -172,8 +181,10 @@ impl StateStore {
 
         held.grant = Some(grant.clone());
         held.releasing = CancellationToken::new();
+        self.record_sends(&mut held);
         drop(held);
 
+        self.account.is_report_due.notify_one();
         slot.has_messages.notify_one();
         slot.has_sends.notify_one();
         self.alarms.iter().for_each(|alarm| alarm.bring_forward(self.clock.now()));
@@ -188,13 +199,15 @@ impl StateStore {
         }
 
         held.release();
+        self.record_sends(&mut held);
+        self.account.is_report_due.notify_one();
     }
 
     /// Drops the data and ends ownership.
     pub(super) fn clear(&self, partition: PartitionId) {
-        let dropped = self.slot(partition).lock().reset(PartitionState::default());
+        let dropped = self.reset(&mut self.slot(partition).lock(), PartitionState::default());
 
-        if dropped.data.keys().len() > KEYS_FREED_INLINE_MAX
+        if dropped.data.keys().len() + dropped.data.sends.len() > KEYS_FREED_INLINE_MAX
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn_blocking(move || drop(dropped));
@@ -218,15 +231,15 @@ impl StateStore {
         change: FinishedTurn,
     ) -> Result<Version, ServiceError> {
         let mut held = self.slot(grant.partition).lock();
-        let limits = CommitLimits {
-            now: self.clock.now(),
-            quota_bytes: self.quota_bytes(),
-            change_max_bytes: self.change_max_bytes,
-            has_send_reserve: &|| self.has_send_reserve(),
-        };
+        let limits =
+            CommitLimits { now: self.clock.now(), change_max_bytes: self.change_max_bytes, account: &self.account };
 
-        let commit = held.commit_turn(grant, turn, change, &limits)?;
-        Ok(self.replicate(held, grant, commit))
+        let commit = held.commit_turn(grant, turn, change, &limits);
+        if matches!(commit, Err(CommitError::HeldUp(..))) && turn.work_kind().is_some() {
+            self.has_holdups.notify_one();
+        }
+
+        Ok(self.replicate(held, grant, commit?))
     }
 
     /// Like `commit_turn`, for rows that need no room in the quota.
@@ -256,7 +269,7 @@ impl StateStore {
     fn replicate(&self, mut held: MutexGuard<'_, HeldPartition>, grant: &Grant, commit: Commit) -> Version {
         let Some(change) = commit.change else { return commit.version };
         let slot = self.slot(grant.partition);
-        self.record_send_usage(slot, &held.data);
+        self.record_sends(&mut held);
 
         if let Some(log) = grant.log() {
             log.append(change);
@@ -299,13 +312,15 @@ impl StateStore {
         encoded_at: Time,
     ) -> Result<(), BoxError> {
         let decoded = rows::decode(body)?;
-        let data = &mut self.slot(partition).lock().data;
+        let mut held = self.slot(partition).lock();
+        let data = &mut held.data;
         data.apply(decoded, version, encoded_at, generated_replies_max_bytes(self.quota_bytes()));
 
         // The owner does not replicate the replies that it drops.
         let excess_bytes = data.usage().total_bytes().saturating_sub(self.quota_bytes());
         data.free_replies(excess_bytes, self.clock.now());
 
+        self.record_sends(&mut held);
         Ok(())
     }
 
@@ -331,7 +346,7 @@ impl StateStore {
             return Err(format!("partition {} changed owner while it was being restored", grant.partition).into());
         }
 
-        held.reset(data);
+        self.reset(&mut held, data);
         Ok(())
     }
 
@@ -359,15 +374,26 @@ impl StateStore {
         })
     }
 
-    /// Drops the replies and stalls whose retention has ended, and the copies and holds of abandoned exports.
-    pub(super) fn expire(&self) {
-        self.departed_stalls().retain(|(_, until)| self.clock.now() < *until);
+    /// Drops whatever has outlived its retention or does not fit, and retries the work that now has room in its quota.
+    pub(super) fn maintain(&self) {
+        let now = self.clock.now();
+        self.departed_stalls().retain(|(_, until)| now < *until);
+        self.account.backlogs().expire(now);
+
+        let mut held_bytes = 0;
+        let mut frozen_bytes = 0;
 
         for slot in &self.slots {
             let mut held = slot.lock();
+            held.expire(now);
+            held.retry_within_quota(self.quota_bytes(), now);
 
-            held.expire(self.clock.now());
-            self.record_send_usage(slot, &held.data);
+            held_bytes += held.data.bytes();
+            frozen_bytes += held.frozen_bytes();
+        }
+
+        if frozen_bytes > self.account.unused_bytes(held_bytes) {
+            self.slots.iter().for_each(|slot| slot.lock().drop_older_frozen());
         }
     }
 }

@@ -7,17 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
 
-use super::commit::{Commit, CommitLimits};
+use super::commit::{Commit, CommitError, CommitLimits};
 use super::data::change::FinishedTurn;
 use super::data::due::DueKind;
+use super::data::holdup::Holdup;
 use super::data::ids;
 use super::data::replies::CallIdentity;
 use super::data::rows::{MarkRow, MessageId};
 use super::data::sends::KeySend;
 use super::data::timers::Timer;
 use super::handler::{TurnEvent, TurnInput, TurnOutput};
-use super::held::{HeldPartition, MessageTicket};
+use super::held::{HeldPartition, HeldUpMessage, MessageTicket, WorkKind};
 use super::turn::{TimerUpdate, TurnEffects};
 use super::validation::has_effect;
 use crate::rpc::Rejection;
@@ -172,27 +174,64 @@ impl HeldPartition {
         turn: &OpenTurn,
         change: FinishedTurn,
         limits: &CommitLimits<'_>,
-    ) -> Result<Commit, ServiceError> {
+    ) -> Result<Commit, CommitError> {
         if let TurnKind::Message(ticket, _) = turn.kind {
             self.offered_message(ticket)?;
         }
 
+        let has_waited = self.earlier_holdup(turn).is_some();
         let commit = match turn.kind {
-            TurnKind::Read(.., version) => Commit::unchanged(version),
-            _ => self.commit(grant, change, limits)?,
+            TurnKind::Read(.., version) => Ok(Commit::unchanged(version)),
+            _ => self.commit(grant, change, has_waited, limits),
         };
 
-        self.attempts.finish(turn.id);
-        Ok(commit)
+        match &commit {
+            Ok(_) => self.attempts.finish(turn.id),
+            Err(error) => self.await_room(turn, error, limits.now),
+        }
+
+        commit
+    }
+
+    fn earlier_holdup(&self, turn: &OpenTurn) -> Option<&Holdup> {
+        self.holdup_of(turn.work_kind()?, &turn.key)
+    }
+
+    /// Records what the turn's work needs in order to succeed. A call is its caller's to retry.
+    fn await_room(&mut self, turn: &OpenTurn, error: &CommitError, now: Time) {
+        let key = Arc::clone(&turn.key);
+
+        match (error, turn.work_kind()) {
+            (CommitError::NoQuota(_, bytes), Some(WorkKind::Due(_))) => _ = self.awaiting_quota.insert(key, *bytes),
+            (CommitError::HeldUp(demand, shortage), Some(kind)) => {
+                let holdup = Holdup::new(demand.clone(), *shortage, self.earlier_holdup(turn), now);
+
+                if let WorkKind::Due(kind) = kind {
+                    self.data.due(kind).hold_up(&key, holdup);
+                } else if let TurnKind::Message(ticket, _) = turn.kind {
+                    let resumed = CancellationToken::new();
+                    self.held_up_messages.insert(key, HeldUpMessage { ticket, holdup, resumed });
+                }
+            }
+            _ => {}
+        }
     }
 }
 
 impl OpenTurn {
+    /// `None` for a call.
+    pub(super) fn work_kind(&self) -> Option<WorkKind> {
+        match self.kind {
+            TurnKind::Write(_) | TurnKind::Read(..) => None,
+            TurnKind::Timer(_) => Some(WorkKind::Due(DueKind::Timer)),
+            TurnKind::Send(..) => Some(WorkKind::Due(DueKind::Send)),
+            TurnKind::Message(..) => Some(WorkKind::Message),
+        }
+    }
+
     /// The turn's ID if a restore would repeat the turn. Its timers and sends then take their IDs from it.
     pub(super) fn repeatable_id(&self) -> Option<RequestId> {
-        let is_call = matches!(self.kind, TurnKind::Write(_) | TurnKind::Read(..));
-
-        (!is_call).then_some(self.id)
+        self.work_kind().map(|_| self.id)
     }
 
     /// For an error that is the ring's fault. It must not count towards a message's dead letter.

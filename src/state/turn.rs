@@ -12,7 +12,7 @@ use super::data::rows::{MessageId, OutgoingMessage};
 use super::data::sends::KeySend;
 use super::handler::{TurnEvent, TurnInput};
 use crate::service::ServiceError;
-use crate::types::{PartitionId, RequestId};
+use crate::types::RequestId;
 
 /// The effect of a turn on a key's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -64,8 +64,10 @@ pub(crate) struct TurnEffects {
     pub(crate) sends: Vec<RequestedSend>,
     /// The received send that the turn has handled, or that an operator skips.
     pub(crate) finished_send: Option<(MessageId, Arc<KeySend>)>,
-    /// Drops the key's received sends, and its outgoing ones for these partitions. Only an operator does this.
-    pub(crate) discards_sends: Option<Vec<PartitionId>>,
+    /// Drops the key's received sends. Only an operator does this.
+    pub(crate) discards_sends: bool,
+    /// An import may fill the partition with one key's messages, as the exported ring may have.
+    pub(crate) is_import: bool,
 }
 
 /// The state of one key during a call, timer, send or stream message.
@@ -203,7 +205,8 @@ impl<S> Turn<S> {
     /// reply is discarded. After any error it is retried, and delays the later sends to its key.
     ///
     /// This turn fails if the key is invalid, the operation is a read or is not [listed](super::Stateful::internal), or
-    /// there are more than 2,048 sends. It fails with `overloaded` while too many sends wait in this key's partition.
+    /// there are more than 2,048 sends. While too many sends wait for `key`, the turn's result is discarded. A call
+    /// then fails with `overloaded`, and a timer, send or message runs again once there is room.
     ///
     /// # Examples
     /// ```

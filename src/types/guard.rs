@@ -399,14 +399,27 @@ guards! {
     ///
     /// Without it: the source deletes a send that the target then loses.
     AckAfterSync = "ack-after-sync",
-    /// The turn of a send may send when calls no longer may (`state::data::send_limits`).
+    /// A turn that sends to a full key is held up (`state::data::send_limits`).
     ///
-    /// Without it: a refund waits for room that only its own turn can make.
+    /// Without it: the sends to one failing key take the room of all others.
+    FullKeyHoldsUp = "full-key-holds-up",
+    /// A send's turn may send to a full key if its own key has at least as much waiting (`state::data::send_limits`).
+    ///
+    /// Without it: two full keys that refund each other wait for each other.
     RoomForReplies = "room-for-replies",
-    /// The turns of a full inbox may send beyond their partition's limit (`state::data::send_limits`).
+    /// The turns of sends may add sends beyond the account, from its reserve (`state::data::send_limits`).
     ///
-    /// Without it: keys that fan out to each other wait for each other's room.
+    /// Without it: keys that fan out to each other wait for room that only their turns can make.
     FullInboxRuns = "full-inbox-runs",
+    /// Any key may have a short backlog, even if the account is used up (`state::data::send_limits`).
+    ///
+    /// Without it: sends that multiply in one loop stop all others.
+    ShortBacklogsMove = "short-backlogs-move",
+    /// A stateful node whose write-ahead log fails leaves the in-sync sets that can spare it
+    /// (`ring::machine::partition::replica_set`).
+    ///
+    /// Without it: one full disk stops all sends.
+    FailingLogLeaves = "failing-log-leaves",
     /// A partition that an export holds accepts no sends (`state::delivery`).
     ///
     /// Without it: a busy ring cannot be exported.

@@ -51,6 +51,7 @@ const CHECKS: &[&str] = &[
     "processes::node_memory::",
     "processes::workers::exclusive::",
     "processes::workers::stateful::faults::",
+    "processes::workers::stateful::isolation::resources::",
     // These inject faults or wait for long timeouts. `make test` has the ordinary use of the same features.
     "embedded::hook_faults::",
     "embedded::store_conformance::cluster::",

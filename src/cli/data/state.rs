@@ -58,7 +58,7 @@ struct ListArgs {
     /// Select keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Select keys with a timer, send or message that has failed and waits for a retry
+    /// Select keys with a timer, send or message that has failed, but not the keys that only wait for those
     #[arg(long)]
     failing: bool,
     /// Maximum number of keys [default: all]
@@ -80,7 +80,7 @@ struct KeyArgs {
 struct GetStateArgs {
     #[command(flatten)]
     target: KeyArgs,
-    /// Print turns and waiting work on standard error [default: on a terminal, or if the key is failing]
+    /// Print turns and waiting work on standard error [default: on a terminal, or if the key is failing or held up]
     #[arg(long)]
     explain: bool,
 }
@@ -121,7 +121,7 @@ struct DeleteArgs {
 struct StateSkipArgs {
     #[command(flatten)]
     target: KeyArgs,
-    /// Instead discard all sends that the key has received, and its own that cannot be delivered
+    /// Instead discard all sends that wait for the key
     #[arg(long)]
     all_sends: bool,
 }
@@ -188,7 +188,7 @@ async fn get(GetStateArgs { target: KeyArgs { key, client }, explain }: GetState
     let report = connect(&client).await?.inspect(&key).await.map_err(call_failure)?;
     let mut output = client.output();
 
-    let is_of_interest = report.is_failing() || io::stdout().is_terminal();
+    let is_of_interest = report.is_failing() || report.is_held_up() || io::stdout().is_terminal();
     if explain || (is_of_interest && !output.json) {
         print_activity(&report);
     }
@@ -234,6 +234,10 @@ fn describe_waiting(work: &WaitingWork) -> String {
     let event = describe_event(work.kind, work.sequence, work.name.as_deref(), work.peer.as_deref());
     let behind = if work.count > 1 { format!(" and {} more", work.count - 1) } else { String::new() };
     let when = if work.next_attempt.is_zero() { "now".to_owned() } else { format!("in {:.1?}", work.next_attempt) };
+
+    if let Some(key) = &work.waits_for {
+        return format!("waiting  {event}{behind}: held up until there is room for its sends to key '{key}'");
+    }
 
     match &work.last_error {
         Some(reason) if work.attempts == 0 => format!("waiting  {event}{behind}: {reason}"),
@@ -337,17 +341,16 @@ async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
 }
 
 async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
-    let count = connect(&client).await?.discard_sends(&key).await.map_err(call_failure)?;
+    let outcome = connect(&client).await?.discard(&key).await.map_err(call_failure)?;
+    let count = outcome.count;
+    let remainder = if outcome.is_complete { "" } else { "; more may arrive from senders that cannot deliver now" };
+
     if count == 0 {
-        let message = format!("key '{}' has no waiting sends in ring '{}'", one_line(&key), client.platform);
+        let message = format!("key '{}' has no waiting sends in ring '{}'{remainder}", one_line(&key), client.platform);
         return Err(CliError::new(Code::NotFound, message).into());
     }
 
-    let text = format!(
-        "discarded {count} sends of '{}' in ring '{}'; more may arrive from their senders",
-        one_line(&key),
-        client.platform
-    );
+    let text = format!("discarded {count} sends to '{}' in ring '{}'{remainder}", one_line(&key), client.platform);
     client.output().document_or_line(&json!({ "key": key, "skipped": true, "sends": count }), &text)
 }
 

@@ -95,6 +95,6 @@ pub(in crate::cli) fn with_replication(node: NodeBuilder, config: &Config, exten
 ///
 /// It matches the eighth of `--memory` that replication logs may take. A handoff uses the buffer only when the
 /// partition has no other replicas, and such a partition needs no log. It is not subtracted from the cache's limit.
-fn staging_bytes(memory_bytes: u64) -> usize {
+pub(in crate::cli) fn staging_bytes(memory_bytes: u64) -> usize {
     usize::try_from((memory_bytes / 8).max(STAGING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

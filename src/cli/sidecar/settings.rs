@@ -126,16 +126,14 @@ fn stream_setting<T: FromStr<Err = ConsumerError>>(text: &str) -> Result<T, Stri
 }
 
 fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<StateSettings, CliError> {
-    let defaults = StateSettings::default();
-
     Ok(StateSettings {
         quota_bytes: settings.optional("state-quota", parse::state_quota)?,
         dedup_window: settings.value("dedup-window", dedup_window)?,
         publish: settings.optional("publish", subject_patterns)?.unwrap_or_default(),
         sync: settings.value("sync", parse::boolean)?,
-        // A backlog of timers must leave the worker free for calls.
-        background_concurrency: (calls.max_calls / 2).clamp(1, defaults.background_concurrency),
-        ..defaults
+        // A backlog of timers or of sends must leave the worker free for calls.
+        background_concurrency: (calls.max_calls / 2).max(1),
+        ..StateSettings::default()
     })
 }
 

@@ -18,7 +18,7 @@ use crate::http::{Access, App, BrowserPolicy, SidecarQueries, StatefulState};
 use crate::metrics::Metrics;
 use crate::node::Ring;
 use crate::sidecar::{Passthrough, StatefulSupervisor, StatefulWorker};
-use crate::state::{RawHandler, StateService, StateSettings};
+use crate::state::{RawHandler, StateService, StateSettings, sends_max_bytes};
 use crate::types::spawn_boxed;
 
 pub(super) struct StatefulRole {
@@ -63,7 +63,11 @@ impl StatefulRole {
 
         let metrics = Arc::new(Metrics::new(&worker.operations()).with_open_operations());
         let node = startup::node_builder(nats, config, extended, address, &metrics);
+
+        // One partition can hold all waiting sends, and must still move if it has no other replica.
+        let sends_bytes = usize::try_from(sends_max_bytes(config.memory_bytes)).unwrap_or(usize::MAX);
         let node = startup::with_replication(node, config, extended)
+            .staging_bytes(startup::staging_bytes(config.memory_bytes).saturating_add(sends_bytes))
             .call_timeout(sidecar.calls.timeout)
             .queries(SidecarQueries::NAMES.into());
 

@@ -1,6 +1,7 @@
 //! The interface to a service that keeps the effects of the messages.
 
 use async_trait::async_trait;
+use tokio_util::sync::CancellationToken;
 
 use super::origin::StreamOrigin;
 use super::position::StreamPosition;
@@ -28,3 +29,11 @@ pub(crate) trait PositionStore: Send + Sync + 'static {
 #[derive(Debug, thiserror::Error)]
 #[error("the message used up its attempts on an earlier owner, and can only become a dead letter")]
 pub(crate) struct AlreadyFailed;
+
+/// The message's turn found no room for its sends. That is no failure, so it is not retried until it is `resumed`.
+#[derive(Debug, thiserror::Error)]
+#[error("it only waits: {reason}")]
+pub(crate) struct HeldUp {
+    pub(crate) reason: String,
+    pub(crate) resumed: CancellationToken,
+}

@@ -24,6 +24,7 @@ fn waiting_work(work: &WaitingWork) -> Value {
         "attempts": work.attempts,
         "last_error": work.last_error,
         "next_attempt": seconds(Some(work.next_attempt)),
+        "waits_for": work.waits_for,
     })
 }
 
@@ -40,12 +41,12 @@ fn turn(turn: &TurnSummary) -> Value {
     })
 }
 
-/// `None` if the key has no data and no failing work.
+/// `None` if the key has no data, and no work that fails or is held up.
 ///
 /// The state is inserted as text, so that its numbers are not rounded. The web UI relies on it being the last field.
 pub(crate) fn key_report(key: &str, report: &KeyReport) -> Option<String> {
     let held = report.held.as_ref();
-    if held.is_none() && !report.is_failing() {
+    if held.is_none() && !report.is_failing() && !report.is_held_up() {
         return None;
     }
 

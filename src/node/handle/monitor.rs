@@ -43,6 +43,8 @@ const REPORTS_PER_INTERVAL_MAX: u32 = 5;
 /// Number of consecutive lost reports that is tolerated.
 const MAX_LOST_REPORTS: u32 = 2;
 const REPORT_SUBSCRIPTION_CAPACITY: usize = 1024;
+/// A write-ahead log counts as failing, or as working again, after this many checks in a row.
+const LOG_CHECKS_MIN: u32 = 3;
 /// Large enough for all of a node's alerts.
 const REPORT_MAX_BYTES: usize = 32 * 1024;
 
@@ -77,6 +79,13 @@ impl Ring {
         if let Some(machine) = self.shared_machine() {
             machine.defer(Input::Degraded(nodes));
         }
+    }
+
+    /// Makes an in-memory node's writes to its log fail, or succeed again.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn set_disk_full(&self, is_full: bool) {
+        self.inner.persistence_alert.set_disk_full(is_full);
     }
 
     /// Starts health monitoring, which runs until the node ends. `meter` measures resource usage. The node is degraded
@@ -145,6 +154,9 @@ struct Monitor {
     alerts: AlertTracker,
     /// See [`Monitor::update_unable_to_serve`].
     unable_to_serve: Option<String>,
+    is_log_failing: bool,
+    /// The checks in a row that have contradicted `is_log_failing`.
+    contrary_log_checks: u32,
     /// The reading for the last published report, and the activity in that report.
     reading: ActivityReading,
     activity: NodeActivity,
@@ -164,6 +176,8 @@ impl Monitor {
             rules: AlertRules::default(),
             alerts: AlertTracker::default(),
             unable_to_serve: None,
+            is_log_failing: false,
+            contrary_log_checks: 0,
             reading: ActivityReading { at: ring.inner.started, ..ActivityReading::default() },
             activity: NodeActivity::default(),
             next_reading_at: Time::ZERO,
@@ -205,6 +219,7 @@ impl Monitor {
         }
 
         self.update_unable_to_serve(&vitals);
+        self.check_log(ring, now);
 
         // Other nodes show a suspension in their verdict, and the next regular report can be a minute away.
         let was_suspended = self.activity.lease_margin_seconds == Some(0.0);
@@ -238,6 +253,7 @@ impl Monitor {
             activity: Some(self.activity.clone()),
             is_withdrawn: signals.withdrawal_reason.is_some(),
             unable_to_serve: self.unable_to_serve.clone(),
+            is_log_failing: self.is_log_failing,
             valid_for_ms,
         };
         let health_table = ring.inner.router.health();
@@ -249,6 +265,7 @@ impl Monitor {
         if let Some(machine) = ring.shared_machine() {
             machine.defer(Input::Degraded(health_table.degraded(now)));
             machine.defer(Input::UnableToServe(health_table.unable_to_serve(now)));
+            machine.defer(Input::FailingLogs(health_table.failing_logs(now)));
         }
         if now < self.next_report_at {
             return None;
@@ -275,6 +292,29 @@ impl Monitor {
         if vitals.unable_to_serve.is_some() || self.unable_to_serve.is_some() {
             self.unable_to_serve = self.alerts.active_detail(AlertKind::ServiceDown).map(str::to_owned);
         }
+    }
+
+    /// A change is reported at once, because the owners' sends and messages wait for it.
+    fn check_log(&mut self, ring: &Ring, now: Time) {
+        let replicas = ring.inner.view.borrow().replicas.clone();
+        let needs_log = ring.inner.parts.service.builtin_hooks().needs_working_log;
+        let is_failing = needs_log && replicas.is_some_and(|replicas| replicas.is_log_failing());
+
+        self.contrary_log_checks = if is_failing == self.is_log_failing { 0 } else { self.contrary_log_checks + 1 };
+        if self.contrary_log_checks < LOG_CHECKS_MIN {
+            return;
+        }
+
+        match is_failing {
+            true => {
+                tracing::warn!("the write-ahead log fails; other nodes take over as far as the ring can spare this one")
+            }
+            false => tracing::info!("the write-ahead log works again"),
+        }
+
+        self.is_log_failing = is_failing;
+        self.contrary_log_checks = 0;
+        self.next_report_at = now;
     }
 
     /// The latest error since the previous check. Only local faults count, because NATS or database failures affect all

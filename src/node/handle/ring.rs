@@ -516,6 +516,13 @@ impl Ring {
         self.shared_machine()?.lock().member_without_label(label).cloned()
     }
 
+    /// Whether this node has a valid lease, or is within the time for which it may serve without one.
+    pub(crate) fn may_serve(&self) -> bool {
+        let gate = self.inner.gates.borrow();
+
+        !gate.margin().is_zero() || !gate.suspension_margin().is_zero()
+    }
+
     /// The operations of the requests that wait for their key on this node, oldest first.
     pub(crate) fn queued_operations(&self, key: &[u8]) -> Vec<String> {
         let server = self.inner.router.server();

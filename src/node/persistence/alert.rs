@@ -12,6 +12,9 @@ struct Conditions {
     write_error: Option<String>,
     /// The directories of files that were moved aside, oldest first.
     unused: Vec<PathBuf>,
+    /// A fault that a test has injected.
+    #[cfg(feature = "testing")]
+    is_disk_full: bool,
 }
 
 impl PersistenceAlert {
@@ -22,6 +25,21 @@ impl PersistenceAlert {
 
     pub(in crate::node) fn set(&self, path: &Path, error: &dyn std::fmt::Display) {
         self.conditions().write_error = Some(format!("cannot write to {}: {error}", path.display()));
+    }
+
+    #[cfg(feature = "testing")]
+    pub(in crate::node) fn set_disk_full(&self, is_full: bool) {
+        self.conditions().is_disk_full = is_full;
+    }
+
+    /// Fails while a test has made the disk full.
+    pub(super) fn check_injected_fault(&self) -> std::io::Result<()> {
+        #[cfg(feature = "testing")]
+        if self.conditions().is_disk_full {
+            return Err(std::io::ErrorKind::StorageFull.into());
+        }
+
+        Ok(())
     }
 
     pub(super) fn clear(&self) {

@@ -545,7 +545,12 @@ impl Wal {
         drop(state);
 
         self.taken.store(ticket, Ordering::SeqCst);
-        if let Err(error) = queue.iter().try_for_each(|(file, bytes)| (&**file).write_all(bytes)) {
+        let write = |(file, bytes): &(Arc<File>, Vec<u8>)| {
+            self.alert.check_injected_fault()?;
+            (&**file).write_all(bytes)
+        };
+
+        if let Err(error) = queue.iter().try_for_each(write) {
             self.pause(&mut self.state(), &error);
         }
 
@@ -615,6 +620,7 @@ impl Wal {
     /// Starts the next log and returns its number. On an error, the current log stays in use. The caller must sync
     /// before it writes a checkpoint that refers to the new log.
     pub(super) fn rotate(&self) -> io::Result<u64> {
+        self.alert.check_injected_fault()?;
         self.dir.recreate_if_removed()?;
         let number = self.state().end.log + 1;
         let file = create_log(&self.dir, number)?;

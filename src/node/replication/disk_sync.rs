@@ -89,7 +89,7 @@ impl DurableLog {
 
     /// Whether the ring's service relies on durable writes.
     pub(super) fn is_in_use(&self) -> bool {
-        self.syncs.is_in_use.load(Ordering::Relaxed)
+        self.syncs.is_in_use()
     }
 
     /// Starts syncing this node's log, which need not wait for the commit.
@@ -184,6 +184,10 @@ impl DiskSyncs {
 
     fn queues(&self) -> MutexGuard<'_, BTreeMap<NodeId, MemberQueue>> {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        self.is_in_use.load(Ordering::Relaxed)
     }
 
     pub(super) fn mark_in_use(&self) {

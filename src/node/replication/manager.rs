@@ -109,7 +109,9 @@ impl ReplicaManager {
     ) -> Arc<Self> {
         let memory_bytes = catch_panic_sync(|| parts.service.memory())
             .unwrap_or_default()
-            .map_or(u64::MAX, |memory| memory.bound_bytes);
+            .map(|memory| memory.bound_bytes)
+            .or(parts.service.builtin_hooks().memory_bytes)
+            .unwrap_or(u64::MAX);
 
         let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
             .scaled_to_memory(memory_bytes, partitions);
@@ -166,6 +168,13 @@ impl ReplicaManager {
 
     pub(in crate::node) fn facts(&self) -> &RingFacts {
         &self.facts
+    }
+
+    /// Whether owners wait for this node's write-ahead log, and it cannot make anything durable.
+    pub(in crate::node) fn is_log_failing(&self) -> bool {
+        let is_awaited = self.disk_syncs.as_ref().is_some_and(|syncs| syncs.is_in_use());
+
+        is_awaited && self.wal.as_ref().is_some_and(|wal| wal.durability_problem().is_some())
     }
 
     /// The replica's epoch and the version of its last write. `None` if the replica is incomplete, or if a full sync

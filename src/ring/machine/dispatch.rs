@@ -110,6 +110,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::Withdraw(reason) => shutdown::withdraw(state, reason),
         Input::Facts(facts) => state.identity.version = facts.encode(),
         Input::Degraded(nodes) => planning::set_degraded(state, nodes),
+        Input::FailingLogs(nodes) => replica_set::set_failing_logs(state, nodes),
         Input::UnableToServe(nodes) => planning::set_unable_to_serve(state, nodes),
         Input::StoreRevision(revision) => state.store_revision = state.store_revision.max(revision),
         Input::RecordsDeleted(nodes) => gc::remove_from_view(state, &nodes),

@@ -119,6 +119,11 @@ pub(crate) fn health(ring: &RingName) -> String {
     [ring.as_str(), ".node.health"].concat()
 }
 
+/// `<ring>.node.room`: a stateful node broadcasts its waiting sends here.
+pub(crate) fn room(ring: &RingName) -> String {
+    [ring.as_str(), ".node.room"].concat()
+}
+
 /// Patterns for every subject that the ring serves: `operations`, and the key, partition and node subjects.
 pub(crate) fn all(ring: &RingName, operations: &[&str]) -> Vec<String> {
     let wildcards = [KEY_TOKEN, PARTITION_TOKEN, "node"].map(|token| format!("{ring}.{token}.>"));

@@ -104,7 +104,7 @@ fn message_effects(
         content.headers.push((MESSAGE_ID_HEADER.to_owned(), id));
     }
 
-    Ok(TurnEffects { messages: vec![content], ..TurnEffects::default() })
+    Ok(TurnEffects { messages: vec![content], is_import: true, ..TurnEffects::default() })
 }
 
 /// Whether the key has an unpublished message with this ID.
@@ -134,9 +134,15 @@ fn store_send(executor: &TurnExecutor, grant: &Grant, key: Arc<str>, item: SendI
         return Ok(UncommittedOutcome { outcome: encode(&false), version: held.data.version() });
     }
 
-    let used_bytes = held.data.sends.usage().total_bytes();
-    if used_bytes > executor.store.quota_bytes() && !executor.store.has_send_reserve() {
-        return Err(no_room(executor, grant, used_bytes));
+    let room = executor.store.account.backlogs().room();
+    if room.used_bytes >= room.bound_bytes() {
+        let message = format!(
+            "the waiting sends do not fit in the {} bytes that a node has for them; raise --memory on all nodes, and \
+             repeat the import",
+            room.bound_bytes()
+        );
+
+        return Err(ServiceError::new(ErrorCode::TooLarge, message));
     }
 
     let version = executor.store.commit_rows_to(held, grant, vec![Row::Send(row)])?;

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use super::backlogs::Backlogs;
 use super::ids::TimerIdentity;
 use super::partition::{PartitionState, message_bytes};
 use super::replies::record_bytes;
 use super::rows::{MarkRow, MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
+use super::send_limits::SendDemand;
 use super::sends::{KeySend, SendRow};
 use super::timers::{KeyTimers, NAMED_TIMERS_MAX, Timer};
 use crate::service::ServiceError;
@@ -42,7 +44,8 @@ pub(in crate::state) struct PlannedChange {
     /// For the reply and the messages.
     added_bytes: u64,
     named_timers: usize,
-    added_send_bytes: u64,
+    /// The key's earlier messages that are still unpublished, if the turn publishes more.
+    unpublished_bytes: u64,
     finished_send_bytes: Option<u64>,
 }
 
@@ -67,7 +70,6 @@ impl PlannedChange {
 
         plan_timers(&key, &effects, version, &mut new_entry.timers, &mut rows);
 
-        let added_send_bytes = sends.iter().map(|(_, send)| send.bytes()).sum();
         plan_sends(&key, &effects, sends, version, &mut rows);
 
         if effects.discards_messages {
@@ -75,6 +77,9 @@ impl PlannedChange {
         }
 
         rows.extend(effects.skipped_message.map(|id| Row::Message { id, message: None }));
+
+        let is_publishing = !effects.messages.is_empty() && !effects.is_import;
+        let unpublished_bytes = if is_publishing { partition.message_bytes_of(&key) } else { 0 };
 
         for (index, content) in (0..).zip(effects.messages) {
             let message = PendingMessage { key: Arc::clone(&key), content };
@@ -99,7 +104,7 @@ impl PlannedChange {
             new_key_bytes: new_entry.bytes(&key),
             added_bytes,
             named_timers: new_entry.timers.names().count(),
-            added_send_bytes,
+            unpublished_bytes,
             finished_send_bytes: effects.finished_send.map(|(_, send)| send.bytes()),
         }
     }
@@ -110,32 +115,28 @@ impl PlannedChange {
         if self.named_timers > 0 { self.new_key_bytes as usize } else { 0 }
     }
 
-    /// Fails if the key would have too many timers, or the partition too many sends.
-    pub(in crate::state) fn check_limits(
-        &self,
-        id: PartitionId,
-        partition: &PartitionState,
-        quota_bytes: u64,
-        has_send_reserve: impl FnOnce() -> bool,
-    ) -> Result<(), ServiceError> {
-        check_timer_count(self.named_timers)?;
+    /// Fails if the key would have too many timers.
+    pub(in crate::state) fn check_timers(&self) -> Result<(), ServiceError> {
+        check_timer_count(self.named_timers)
+    }
 
-        let usage = partition.sends.usage();
-        if usage.admits_turn(self.added_send_bytes, self.finished_send_bytes, quota_bytes, has_send_reserve) {
-            return Ok(());
-        }
+    pub(in crate::state) fn sends(&self) -> impl Iterator<Item = &KeySend> {
+        self.rows.iter().filter_map(|row| match row {
+            Row::Send(SendRow::Outgoing { send, .. }) => Some(&**send),
+            _ => None,
+        })
+    }
 
-        let message = format!(
-            "partition {id} has no room for more sends, because {} bytes of them are waiting; retry \
-             later, or see 'nats-ring alerts' and --state-quota",
-            usage.total_bytes()
-        );
+    /// `None` if the turn has no sends.
+    pub(in crate::state) fn send_demand(&self, backlogs: &Backlogs, has_waited: bool) -> Option<SendDemand> {
+        let target = Arc::clone(backlogs.busiest_target(self.sends())?);
+        let added_bytes = self.sends().map(KeySend::bytes).sum();
 
-        Err(ServiceError::not_executed(ErrorCode::Overloaded, message))
+        Some(SendDemand { target, added_bytes, finished_bytes: self.finished_send_bytes, has_waited })
     }
 
     /// The bytes that the change adds to the partition.
-    fn growth_bytes(&self) -> u64 {
+    pub(in crate::state) fn growth_bytes(&self) -> u64 {
         (self.new_key_bytes + self.added_bytes).saturating_sub(self.old_key_bytes)
     }
 
@@ -148,7 +149,10 @@ impl PlannedChange {
         let is_shrinking = self.new_key_bytes < self.old_key_bytes;
         let allowance = if is_shrinking { quota_bytes / SHRINKING_ALLOWANCE_DIVISOR } else { 0 };
 
-        (partition.usage().total_bytes() + self.growth_bytes()).saturating_sub(quota_bytes.saturating_add(allowance))
+        // A key's unpublished messages may not exceed the free room, so that one key cannot take all of it.
+        let needed_bytes = partition.usage().total_bytes() + self.growth_bytes() + self.unpublished_bytes;
+
+        needed_bytes.saturating_sub(quota_bytes.saturating_add(allowance))
     }
 
     /// Fails with `overloaded` if the change would grow the partition beyond its quota.
@@ -163,6 +167,16 @@ impl PlannedChange {
         }
 
         let usage = partition.usage();
+        if self.unpublished_bytes > 0 && usage.total_bytes() + self.growth_bytes() <= quota_bytes {
+            let message = format!(
+                "the key has {} bytes of unpublished messages, which is more than partition {id} has free; let a \
+                 stream store the unpublished messages, or raise the state quota on all nodes",
+                self.unpublished_bytes
+            );
+
+            return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
+        }
+
         let message = format!(
             "partition {id} has no room for {} more bytes, because it uses {}; {}",
             self.growth_bytes(),
@@ -214,8 +228,8 @@ fn plan_sends(
     version: Version,
     rows: &mut Vec<Row>,
 ) {
-    if let Some(targets) = effects.discards_sends.clone() {
-        rows.push(Row::Send(SendRow::Discarded { key: Arc::clone(key), targets }));
+    if effects.discards_sends {
+        rows.push(Row::Send(SendRow::Discarded { key: Arc::clone(key), targets: Vec::new() }));
     }
 
     if let Some((position, _)) = effects.finished_send {

@@ -1,16 +1,21 @@
 //! The keys of one partition in the order in which their work is due. A partition has one index for each key's earliest
 //! timer, and one for its oldest received send. Every replica maintains them, so that a takeover needs no scan.
 //!
-//! An owner *postpones* a key's work while its turn is running, and after a failure. That is not replicated.
+//! An owner *postpones* a key's work while its turn is running, after a failure, and during a `holdup`. That is not
+//! replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::holdup::Holdup;
 use crate::types::{AttemptRecord, Backoff, Time};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Work is overdue once it has waited this long for a free slot, or this long behind its own key's earlier work.
+const SLOT_WAIT_MAX: Duration = Duration::from_secs(5);
+const KEY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The kinds of turn that an owner starts by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +54,10 @@ struct Postponement {
     /// Whether the key's next call should run this work first.
     is_crowded_out: bool,
     is_running: bool,
+    /// Whether the first attempt began more than `KEY_WAIT_MAX` late.
+    is_late: bool,
+    /// Work that is held up is in neither queue, and returns to that of the first attempts.
+    holdup: Option<Box<Holdup>>,
 }
 
 /// Work that keeps failing. The alert names the oldest, because later work may only be its victim.
@@ -81,10 +90,11 @@ impl DueIndex {
     /// Replaces the key's work, and forgets its attempts. The times say when the old and the new work are due.
     pub(in crate::state) fn replace(&mut self, key: &Arc<str>, old_due_at: Option<Time>, new_due_at: Option<Time>) {
         if let Some(due_at) = old_due_at {
-            match self.postponed.remove(key) {
-                Some(postponement) => self.retries.remove(&(postponement.until, Arc::clone(key))),
-                None => self.first_attempts.remove(&(due_at, Arc::clone(key))),
-            };
+            if let Some(postponement) = self.postponed.remove(key) {
+                self.retries.remove(&(postponement.until, Arc::clone(key)));
+            }
+
+            self.first_attempts.remove(&(due_at, Arc::clone(key)));
         }
 
         self.first_attempts.extend(new_due_at.map(|due_at| (due_at, Arc::clone(key))));
@@ -101,7 +111,8 @@ impl DueIndex {
             AttemptQueue::Retries => self.retries.pop_first()?,
         };
 
-        let first = Postponement { due_at, attempts: AttemptRecord::new(now), ..Postponement::default() };
+        let is_late = now.since(due_at) > KEY_WAIT_MAX;
+        let first = Postponement { due_at, is_late, attempts: AttemptRecord::new(now), ..Postponement::default() };
         let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(first);
 
         self.attempts_started += 1;
@@ -118,21 +129,69 @@ impl DueIndex {
     /// Schedules a retry with backoff, if the attempt has left the work as it was. Returns the time of the retry.
     pub(in crate::state) fn finish_attempt(
         &mut self,
-        DueAttempt { key, serial }: DueAttempt,
-        failure: Option<String>,
+        DueAttempt { key, serial }: &DueAttempt,
+        failure: Option<&str>,
         now: Time,
     ) -> Option<Time> {
-        let postponement = self.postponed.get_mut(&key).filter(|postponement| postponement.serial == serial)?;
-        self.retries.remove(&(postponement.until, Arc::clone(&key)));
+        let postponement = self.postponed.get_mut(key).filter(|postponement| postponement.serial == *serial)?;
+        self.retries.remove(&(postponement.until, Arc::clone(key)));
 
         let backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         postponement.until = now + backoff.delay_after(postponement.attempts.failures);
-        postponement.attempts.record_failure(failure.as_deref(), postponement.until);
+        postponement.attempts.record_failure(failure, postponement.until);
         postponement.is_crowded_out = failure.is_some() && !postponement.has_run;
         postponement.is_running = false;
-        self.retries.insert((postponement.until, key));
+        postponement.holdup = None;
+        self.retries.insert((postponement.until, Arc::clone(key)));
 
         Some(postponement.until)
+    }
+
+    /// Ends the key's attempt without a failure. Its work waits for `resume`.
+    pub(in crate::state) fn hold_up(&mut self, key: &Arc<str>, holdup: Holdup) {
+        let Some(postponement) = self.postponed.get_mut(key) else { return };
+        self.retries.remove(&(postponement.until, Arc::clone(key)));
+        self.first_attempts.remove(&(postponement.due_at, Arc::clone(key)));
+
+        // No attempt has this serial, so `finish_attempt` does nothing.
+        postponement.serial = 0;
+        postponement.is_running = false;
+        postponement.attempts.last_error = None;
+        postponement.holdup = Some(Box::new(holdup));
+    }
+
+    /// Lets work that is held up run again.
+    pub(in crate::state) fn resume(&mut self, key: &Arc<str>, now: Time) {
+        if let Some(Postponement { due_at, holdup: Some(holdup), .. }) = self.postponed.get_mut(key)
+            && holdup.resume(now)
+        {
+            self.first_attempts.insert((*due_at, Arc::clone(key)));
+        }
+    }
+
+    pub(in crate::state) fn holdup_of(&self, key: &str) -> Option<&Holdup> {
+        self.postponed.get(key)?.holdup.as_deref()
+    }
+
+    pub(in crate::state) fn holdups(&self) -> impl Iterator<Item = (&Arc<str>, &Holdup)> {
+        self.postponed.iter().filter_map(|(key, postponement)| Some((key, postponement.holdup.as_deref()?)))
+    }
+
+    pub(in crate::state) fn running_keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.postponed.iter().filter(|(_, postponement)| postponement.is_running).map(|(key, _)| key)
+    }
+
+    /// The oldest work that is overdue although it has not failed and is not held up, with the time when it was due.
+    pub(in crate::state) fn oldest_overdue(&self, now: Time) -> Option<(Time, &Arc<str>)> {
+        let lacks_slot = |(due_at, key): &&(Time, Arc<str>)| {
+            now.since(*due_at) >= SLOT_WAIT_MAX && !self.postponed.contains_key(key)
+        };
+        let waiting = self.first_attempts.first().filter(lacks_slot).map(|(due_at, key)| (*due_at, key));
+
+        let is_late = |work: &Postponement| work.is_late && work.attempts.failures == 0 && work.holdup.is_none();
+        let late = self.postponed.iter().filter(|(_, work)| is_late(work)).map(|(key, work)| (work.due_at, key));
+
+        late.chain(waiting).min()
     }
 
     /// Records that the key's work is being passed to the handler. Returns the number of this run, from 1.
@@ -147,9 +206,8 @@ impl DueIndex {
 
     /// Ends the backoff of work that has failed.
     pub(in crate::state) fn retry_now(&mut self, key: &Arc<str>, now: Time) {
-        let Some(postponement) = self.postponed.get_mut(key).filter(|postponement| !postponement.is_running) else {
-            return;
-        };
+        let is_backing_off = |work: &&mut Postponement| !work.is_running && work.holdup.is_none();
+        let Some(postponement) = self.postponed.get_mut(key).filter(is_backing_off) else { return };
 
         self.retries.remove(&(postponement.until, Arc::clone(key)));
         self.retries.insert((now, Arc::clone(key)));
@@ -216,7 +274,7 @@ mod tests {
             index.take_due(AttemptQueue::FirstAttempts, Time::ZERO, Time::ZERO).unwrap()
         });
 
-        assert_eq!(index.finish_attempt(first, Some("late".to_owned()), Time::ZERO), None);
+        assert_eq!(index.finish_attempt(&first, Some("late"), Time::ZERO), None);
         assert_eq!(index.failing_keys().count(), 0);
     }
 }

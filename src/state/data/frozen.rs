@@ -119,6 +119,8 @@ pub(in crate::state) struct FrozenPartition {
     pub(in crate::state) version: Version,
     pub(in crate::state) position: StreamPosition,
     pub(in crate::state) lanes: Vec<LanePosition>,
+    /// The memory that the copy takes once all of the live data has changed.
+    pub(in crate::state) bytes: u64,
     keys: Vec<(Arc<str>, KeyEntry)>,
     queued: Vec<QueuedItem>,
 }
@@ -145,6 +147,7 @@ impl FrozenPartition {
             version: data.version(),
             position: data.applied.position.clone(),
             lanes: data.applied.lanes(),
+            bytes: data.usage().key_bytes + data.usage().message_bytes + data.sends.bytes(),
             keys: data.keys().iter().map(|(key, entry)| (Arc::clone(key), entry.clone())).collect(),
             queued: messages.chain(received).chain(outgoing).collect(),
         }

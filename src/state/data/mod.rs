@@ -1,15 +1,18 @@
 //! The data of a partition, without I/O.
 //!
 //! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, their `timers`, its `replies`
-//! and its `sends`, which have `send_limits`. `due` orders the keys whose timer or send is next.
+//! and its `sends`. `due` orders the keys whose timer or send is next. `send_limits` may cause the `holdup` of a turn,
+//! given the `backlogs` of the whole ring.
 //! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition. `stream` records
 //! which messages of a consumed stream have taken effect, here or in the ring from which the state was `imported`.
 //! `frozen` is a partition that is being exported. `attempts` counts the runs of calls, and `ids` names turns.
 
 pub(super) mod attempts;
+pub(super) mod backlogs;
 pub(super) mod change;
 pub(super) mod due;
 pub(super) mod frozen;
+pub(super) mod holdup;
 pub(super) mod ids;
 pub(super) mod imported;
 pub(super) mod partition;

@@ -103,6 +103,7 @@ pub(in crate::state) struct PartitionState {
     /// The messages that have a `Nats-Msg-Id` of their own, by its hash. An import looks up each of its messages.
     own_ids: BTreeSet<(u64, MessageId)>,
     message_bytes: u64,
+    message_bytes_by_key: BTreeMap<Arc<str>, u64>,
     timer_count: usize,
     named_timer_count: usize,
     /// The keys that have a timer.
@@ -151,6 +152,10 @@ impl PartitionState {
         self.outbox.iter().filter(move |(_, message)| &*message.key == key).map(|(id, _)| *id)
     }
 
+    pub(in crate::state) fn message_bytes_of(&self, key: &str) -> u64 {
+        self.message_bytes_by_key.get(key).copied().unwrap_or(0)
+    }
+
     /// Whether the key has an unpublished message that was committed with this `Nats-Msg-Id`.
     pub(in crate::state) fn has_message(&self, key: &str, own_id: &str) -> bool {
         let wanted_hash = xxh3_64(own_id.as_bytes());
@@ -172,6 +177,13 @@ impl PartitionState {
     /// Whether only a node with the label `SENDS` can hold this data.
     pub(in crate::state) fn needs_sends_label(&self) -> bool {
         self.named_timer_count > 0 || self.sends.bytes() > 0
+    }
+
+    pub(in crate::state) fn due_index(&self, kind: DueKind) -> &DueIndex {
+        match kind {
+            DueKind::Timer => &self.timers,
+            DueKind::Send => &self.sends.due,
+        }
     }
 
     pub(in crate::state) fn due(&mut self, kind: DueKind) -> &mut DueIndex {
@@ -274,11 +286,20 @@ impl PartitionState {
         self.update_entry(key, |entry| entry.timers = timers);
     }
 
+    fn count_message(&mut self, key: &Arc<str>, added_bytes: i64) {
+        self.message_bytes = self.message_bytes.saturating_add_signed(added_bytes);
+
+        match self.message_bytes_of(key).saturating_add_signed(added_bytes) {
+            0 => self.message_bytes_by_key.remove(key),
+            bytes => self.message_bytes_by_key.insert(Arc::clone(key), bytes),
+        };
+    }
+
     fn replace_message(&mut self, id: MessageId, message: Option<PendingMessage>) {
         let index_entry = |message: &PendingMessage| Some((xxh3_64(message.content.own_id()?.as_bytes()), id));
 
         if let Some(replaced) = self.outbox.remove(&id) {
-            self.message_bytes -= message_bytes(&replaced);
+            self.count_message(&replaced.key, -(message_bytes(&replaced) as i64));
 
             if let Some(entry) = index_entry(&replaced) {
                 self.own_ids.remove(&entry);
@@ -286,7 +307,7 @@ impl PartitionState {
         }
 
         if let Some(message) = message {
-            self.message_bytes += message_bytes(&message);
+            self.count_message(&message.key, message_bytes(&message) as i64);
             self.own_ids.extend(index_entry(&message));
             self.outbox.insert(id, message);
         }

@@ -22,6 +22,7 @@ use crate::types::{RequestId, Version};
 
 /// Format 1. The cache's formats start with other bytes.
 const FORMAT: u8 = b'S';
+const SPARE_CAPACITY_MAX_BYTES: usize = 4096;
 
 /// The reply to a call, or its rejection. Boxed, because a partition holds many thousands.
 pub(in crate::state) type Outcome = Result<Box<[u8]>, Box<ServiceError>>;
@@ -210,6 +211,11 @@ pub(in crate::state) fn encode(rows: &[Row]) -> Result<Bytes, RowError> {
     let mut buffer = begin();
     for row in rows {
         append(&mut buffer, row)?;
+    }
+
+    // The field after a large value doubles the buffer, and the replication log would retain all of it.
+    if buffer.capacity() - buffer.len() > SPARE_CAPACITY_MAX_BYTES {
+        buffer.shrink_to_fit();
     }
 
     Ok(buffer.into())

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::due::DueIndex;
 use super::rows::MessageId;
-use super::send_limits::SendUsage;
 use crate::types::{PartitionId, RequestId, Time};
 
 /// The memory of a send apart from its text: its slots in a queue and the index, and its allocations.
@@ -76,7 +75,7 @@ pub(in crate::state) enum SendRow {
         key: Arc<str>,
         position: MessageId,
     },
-    /// Deletes the received sends of a key, and its outgoing ones for `targets`.
+    /// Deletes the received sends of a key, and its outgoing ones for `targets`. Only release 0.6 names any.
     Discarded {
         key: Arc<str>,
         targets: Vec<PartitionId>,
@@ -92,12 +91,57 @@ pub(in crate::state) struct ReceivedSend {
     received_at: Time,
 }
 
+/// The memory of waiting sends.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::state) struct SendUsage {
+    pub(in crate::state) outgoing_bytes: u64,
+    pub(in crate::state) inbox_bytes: u64,
+}
+
+impl SendUsage {
+    pub(in crate::state) fn total_bytes(self) -> u64 {
+        self.outgoing_bytes + self.inbox_bytes
+    }
+}
+
+/// A growth or reduction of the sends that wait for a key.
+#[derive(Debug)]
+pub(in crate::state) struct BacklogChange {
+    pub(in crate::state) key: Arc<str>,
+    pub(in crate::state) bytes: i64,
+}
+
+/// The changes that the node's `Backlogs` have not taken yet.
+#[derive(Debug, Default)]
+struct BacklogChanges {
+    /// Only an owner's sends count.
+    is_counted: bool,
+    changes: Vec<BacklogChange>,
+}
+
+impl BacklogChanges {
+    /// `sign` is 1 for a send that is added, and -1 for one that is removed.
+    fn record(&mut self, send: &KeySend, sign: i64) {
+        if !self.is_counted {
+            return;
+        }
+
+        let bytes = sign * send.bytes() as i64;
+
+        match self.changes.last_mut() {
+            Some(last) if last.key == send.to => last.bytes += bytes,
+            _ => self.changes.push(BacklogChange { key: Arc::clone(&send.to), bytes }),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(in crate::state) struct SendQueues {
     outgoing: BTreeMap<OutgoingPlace, Arc<KeySend>>,
     inbox: BTreeMap<InboxPlace, ReceivedSend>,
     marks: SendMarks,
     usage: SendUsage,
+    backlog: BacklogChanges,
     /// The keys that have a send in the inbox.
     pub(in crate::state) due: DueIndex,
 }
@@ -117,6 +161,24 @@ impl SendQueues {
 
     pub(in crate::state) fn usage(&self) -> SendUsage {
         self.usage
+    }
+
+    /// Starts or stops counting the sends towards the backlogs of their targets.
+    pub(in crate::state) fn set_counted(&mut self, is_counted: bool) {
+        if self.backlog.is_counted == is_counted {
+            return;
+        }
+
+        let sign = if is_counted { 1 } else { -1 };
+        let sends = self.outgoing.values().chain(self.inbox.values().map(|received| &received.send));
+
+        self.backlog.is_counted = true;
+        sends.for_each(|send| self.backlog.record(send, sign));
+        self.backlog.is_counted = is_counted;
+    }
+
+    pub(in crate::state) fn take_backlog_changes(&mut self) -> Vec<BacklogChange> {
+        std::mem::take(&mut self.backlog.changes)
     }
 
     /// All memory, including the marks.
@@ -179,14 +241,19 @@ impl SendQueues {
     }
 
     fn replace_outgoing(&mut self, place: OutgoingPlace, send: Option<Arc<KeySend>>) {
-        self.usage.outgoing_bytes += send.as_ref().map_or(0, |send| send.bytes());
-
         let replaced = match send {
-            Some(send) => self.outgoing.insert(place, send),
+            Some(send) => {
+                self.usage.outgoing_bytes += send.bytes();
+                self.backlog.record(&send, 1);
+                self.outgoing.insert(place, send)
+            }
             None => self.outgoing.remove(&place),
         };
 
-        self.usage.outgoing_bytes -= replaced.map_or(0, |send| send.bytes());
+        if let Some(send) = replaced {
+            self.usage.outgoing_bytes -= send.bytes();
+            self.backlog.record(&send, -1);
+        }
     }
 
     fn remove_delivered(&mut self, target: PartitionId, through: MessageId) {
@@ -197,19 +264,28 @@ impl SendQueues {
 
     fn replace_received(&mut self, key: &Arc<str>, position: MessageId, received: Option<ReceivedSend>) {
         let old_first = self.first_arrival(key);
-        let place = (Arc::clone(key), position);
-        self.usage.inbox_bytes += received.as_ref().map_or(0, |received| received.send.bytes());
-
-        let replaced = match received {
-            Some(received) => self.inbox.insert(place, received),
-            None => self.inbox.remove(&place),
-        };
-
-        self.usage.inbox_bytes -= replaced.map_or(0, |received| received.send.bytes());
+        self.replace_in_inbox((Arc::clone(key), position), received);
 
         let new_first = self.first_arrival(key);
         if new_first != old_first {
             self.due.replace(key, old_first.map(|(_, time)| time), new_first.map(|(_, time)| time));
+        }
+    }
+
+    /// Does not update the index.
+    fn replace_in_inbox(&mut self, place: InboxPlace, received: Option<ReceivedSend>) {
+        let replaced = match received {
+            Some(received) => {
+                self.usage.inbox_bytes += received.send.bytes();
+                self.backlog.record(&received.send, 1);
+                self.inbox.insert(place, received)
+            }
+            None => self.inbox.remove(&place),
+        };
+
+        if let Some(ReceivedSend { send, .. }) = replaced {
+            self.usage.inbox_bytes -= send.bytes();
+            self.backlog.record(&send, -1);
         }
     }
 
@@ -223,8 +299,10 @@ impl SendQueues {
             self.replace_outgoing(place, None);
         }
 
-        while let Some((position, _)) = self.first_arrival(key) {
-            self.replace_received(key, position, None);
+        self.due.replace(key, self.first_arrival(key).map(|(_, time)| time), None);
+
+        for position in Vec::from_iter(self.received_by(key).map(|(position, _)| position)) {
+            self.replace_in_inbox((Arc::clone(key), position), None);
         }
     }
 }

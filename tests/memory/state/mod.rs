@@ -2,7 +2,9 @@
 
 mod alerts;
 mod fixture;
+mod full_disk;
 mod inspection;
+mod isolation;
 mod limits;
 mod messages;
 mod moves;

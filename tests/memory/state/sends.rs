@@ -10,32 +10,33 @@ use serde_json::{Value, json};
 
 use super::fixture::{Fixture, SECOND, THREE, assert_fails};
 
-const SMALL_QUOTA_BYTES: u64 = 64 * 1024;
+/// An eighth of it is the account, so a key is full with about 350 small sends.
+pub(super) const SMALL_MEMORY_BYTES: u64 = 2 << 20;
 
-async fn ring_with_quota(partitions: u16, quota_bytes: u64) -> Fixture {
+pub(super) async fn ring_with_memory(partitions: u16, memory_bytes: u64) -> Fixture {
     let fixture = Fixture::new(partitions);
-    fixture.start_with(&THREE, |service| service.internal(["hidden"]).quota(quota_bytes)).await;
+    fixture.start_with(&THREE, |service| service.internal(["hidden"]).memory(memory_bytes)).await;
 
     fixture
 }
 
 async fn start_ring() -> Fixture {
-    ring_with_quota(4, 8 << 20).await
+    ring_with_memory(4, 1 << 30).await
 }
 
-fn send_to(key: &str, script: &Value) -> Value {
+pub(super) fn send_to(key: &str, script: &Value) -> Value {
     json!({"send": [[key, "run", script]]})
 }
 
 /// A key of each partition.
-fn spread_keys<const N: usize>(fixture: &Fixture) -> [String; N] {
+pub(super) fn spread_keys<const N: usize>(fixture: &Fixture) -> [String; N] {
     let node = fixture.any_node();
     let key_in = |index| (0..).map(|number| format!("k{number}")).find(|key| node.partition_for(key).index() == index);
 
     std::array::from_fn(|index| key_in(index).unwrap())
 }
 
-async fn failing_keys(fixture: &Fixture) -> Vec<String> {
+pub(super) async fn failing_keys(fixture: &Fixture) -> Vec<String> {
     let page = fixture.client().list_failing("", None, 10).await.unwrap();
     page.keys.into_iter().map(|summary| summary.key).collect()
 }
@@ -86,7 +87,7 @@ async fn an_invalid_send_fails_its_turn_with_the_cause_and_changes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn the_largest_send_that_a_turn_can_commit_is_delivered() {
-    let fixture = ring_with_quota(4, SMALL_QUOTA_BYTES).await;
+    let fixture = ring_with_memory(4, SMALL_MEMORY_BYTES).await;
     let mut label_bytes = 768 * 1024 - 40;
 
     let script = |bytes| send_to("bob", &json!({"add": 1, "label": "x".repeat(bytes)})).to_string();
@@ -99,8 +100,8 @@ async fn the_largest_send_that_a_turn_can_commit_is_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_turn_reaches_a_thousand_keys_that_all_respond_even_with_a_small_quota() {
-    let fixture = ring_with_quota(4, SMALL_QUOTA_BYTES).await;
+async fn one_turn_reaches_a_thousand_keys_that_all_respond_even_with_little_memory() {
+    let fixture = ring_with_memory(4, SMALL_MEMORY_BYTES).await;
     let response = send_to("room", &json!({"add": 1}));
     let sends = Vec::from_iter((0..1000).map(|member| json!([member.to_string(), "run", response])));
 
@@ -112,7 +113,7 @@ async fn one_turn_reaches_a_thousand_keys_that_all_respond_even_with_a_small_quo
 
 #[tokio::test(start_paused = true)]
 async fn responses_that_queue_behind_further_fan_outs_do_not_deadlock() {
-    let fixture = ring_with_quota(4, SMALL_QUOTA_BYTES).await;
+    let fixture = ring_with_memory(4, SMALL_MEMORY_BYTES).await;
     let response = send_to("room", &json!({"add": 1}));
     let post = json!({"send": Vec::from_iter((0..20).map(|member| json!([member.to_string(), "run", response])))});
 
@@ -124,7 +125,7 @@ async fn responses_that_queue_behind_further_fan_outs_do_not_deadlock() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failing_send_delays_only_the_sends_to_its_key_until_it_is_skipped() {
-    let fixture = ring_with_quota(1, 8 << 20).await;
+    let fixture = ring_with_memory(1, 1 << 30).await;
     let client = fixture.client();
 
     fixture.run("ann", send_to("bob", &json!({"label": "failing", "add": 100, "fails": "sold_out"}))).await.unwrap();
@@ -150,58 +151,8 @@ async fn a_failing_send_delays_only_the_sends_to_its_key_until_it_is_skipped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_inbox_pushes_back_on_callers_and_loses_nothing() {
-    let fixture = ring_with_quota(2, SMALL_QUOTA_BYTES).await;
-    let [ann, bob] = spread_keys(&fixture);
-    fixture.client().set(&bob, "[]").await.unwrap();
-
-    let mut accepted = 0;
-    for _ in 0..200 {
-        match fixture.run(&ann, send_to(&bob, &json!({"add": 1}))).await {
-            Ok(_) => accepted += 1,
-            rejected => assert_fails(rejected, "overloaded", "no room for more sends"),
-        }
-    }
-
-    assert!((40..150).contains(&accepted), "{accepted}");
-    assert_eq!(fixture.add(&ann).await, 1);
-
-    fixture.until("the alert", || fixture.has_alert("is not delivered")).await;
-    let waiting = fixture.client().inspect(&ann).await.unwrap().waiting.remove(0);
-    assert_eq!(waiting.kind, EventKind::Outgoing);
-    assert!(waiting.last_error.unwrap().contains(&format!("its key '{bob}' is failing")));
-
-    fixture.client().delete(&ann).await.unwrap();
-    fixture.client().delete(&bob).await.unwrap();
-    fixture.ring.advance(SECOND * 5).await;
-
-    assert_eq!(fixture.account(&bob).await.count, accepted);
-    assert_eq!(failing_keys(&fixture).await, [""; 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_endless_loop_leaves_room_for_calls_and_an_operator_can_end_it() {
-    const QUOTA_BYTES: u64 = 8192;
-
-    let fixture = ring_with_quota(1, QUOTA_BYTES).await;
-    fixture.run("loop", json!({"add": 1, "repeats_at": ["loop", "loop"]})).await.unwrap();
-
-    fixture.until("the loop has stopped", || fixture.has_alert("key 'loop' keeps failing")).await;
-    fixture.run("other", json!({"padding_bytes": QUOTA_BYTES / 2})).await.unwrap();
-
-    let discarded = fixture.client().discard_sends("loop").await.unwrap();
-    assert!((16..=17).contains(&(discarded * 370 / QUOTA_BYTES)), "{discarded}");
-
-    fixture.run("ann", send_to("bob", &json!({"add": 1}))).await.unwrap();
-    fixture.until("the alert ends", || !fixture.has_alert("key 'loop'")).await;
-
-    assert_eq!(fixture.account("bob").await.count, 1);
-    assert!(fixture.account("loop").await.count > 0);
-}
-
-#[tokio::test(start_paused = true)]
 async fn two_overloaded_keys_that_forward_to_each_other_do_not_deadlock() {
-    let fixture = ring_with_quota(8, SMALL_QUOTA_BYTES).await;
+    let fixture = ring_with_memory(8, SMALL_MEMORY_BYTES / 8).await;
     let [left, right, callers @ ..] = spread_keys::<8>(&fixture);
 
     let forward = |key: &str, next: Value| json!({"sleep_ms": 20, "send": [[key, "run", next]]});

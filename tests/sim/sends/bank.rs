@@ -18,6 +18,8 @@ use crate::workers::{Storage, Verdict, Workload, ensure};
 
 pub(super) const ACCOUNTS: [&str; 6] = ["north", "east", "south", "west", "up", "down"];
 pub(super) const EXACTLY_ONCE: &str = "each send takes effect once, and in order";
+/// With the smallest quota, a key is full when about 70 sends wait for it.
+const MEMORY_PER_QUOTA: u64 = 32;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Account {
@@ -28,6 +30,23 @@ pub(super) struct Account {
     misplaced: usize,
     /// The payment of each named timer.
     scheduled: BTreeMap<String, Payment>,
+}
+
+impl Account {
+    /// Returns the number of the next send to this account.
+    pub(super) fn count_send(&mut self, to: &str) -> usize {
+        let number = self.sent.entry(to.to_owned()).or_default();
+        *number += 1;
+
+        *number
+    }
+
+    pub(super) fn count_receipt(&mut self, from: &str, number: usize) {
+        let received = self.received.entry(from.to_owned()).or_default();
+        *received += 1;
+
+        self.misplaced += usize::from(*received != number);
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,10 +75,7 @@ fn pay(turn: &mut Turn<Account>, payment: &Payment) {
     let account = turn.state_or_default();
     account.balance -= payment.amount;
 
-    let number = account.sent.entry(payment.to.clone()).or_default();
-    *number += 1;
-
-    let body = json(&(number, payment)).unwrap();
+    let body = json(&(account.count_send(&payment.to), payment)).unwrap();
     turn.send(&payment.to, "credit", body);
 }
 
@@ -75,10 +91,7 @@ impl Bank {
         let sender = turn.sender().unwrap().to_owned();
         let account = turn.state_or_default();
         account.balance += payment.amount;
-
-        let received = account.received.entry(sender.clone()).or_default();
-        *received += 1;
-        account.misplaced += usize::from(*received != number);
+        account.count_receipt(&sender, number);
 
         tokio::time::sleep(Duration::from_millis(payment.work_ms)).await;
 
@@ -121,6 +134,8 @@ impl StateHandler for Bank {
 impl Workload for Bank {
     async fn start_node(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring {
         let service = Stateful::new(self.clone()).operations(["pay"]).internal(["credit"]).quota(self.quota_bytes);
+        let service = service.memory(self.quota_bytes * MEMORY_PER_QUOTA);
+
         service.sync(storage == Storage::SyncedLog).start_in(ring, name).await.unwrap()
     }
 
@@ -138,11 +153,11 @@ impl Workload for Bank {
 pub(super) struct Ledger(BTreeMap<&'static str, Account>);
 
 impl Ledger {
-    pub(super) fn of<'a>(states: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+    pub(super) fn of<'a>(keys: &[&'static str], states: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let states = BTreeMap::from_iter(states);
         let account = |key| states.get(key).map(|json| serde_json::from_str(json).unwrap()).unwrap_or_default();
 
-        Self(ACCOUNTS.map(|key| (key, account(key))).into())
+        Self(keys.iter().map(|key| (*key, account(key))).collect())
     }
 
     pub(super) fn sends(&self) -> usize {
@@ -151,7 +166,7 @@ impl Ledger {
 
     /// `in_transit` has the sender and target of each send that has not taken effect.
     pub(super) fn check_sends(&self, invariant: &str, in_transit: &[(&str, &str)]) -> Verdict {
-        for (from, to) in ACCOUNTS.into_iter().flat_map(|from| ACCOUNTS.map(|to| (from, to))) {
+        for (from, to) in self.0.keys().flat_map(|from| self.0.keys().map(|to| (*from, *to))) {
             let sent = self.0[from].sent.get(to).copied().unwrap_or(0);
             let received = self.0[to].received.get(from).copied().unwrap_or(0);
             let waiting = in_transit.iter().filter(|pair| **pair == (from, to)).count();

@@ -1,9 +1,12 @@
 //! Simulates sends and named timers. In each seed, a `bank` runs under `load` through faults, and is exported during
 //! the last of them. A ring with other partitions then imports one of those exports, also through a fault.
+//! The same seed then checks `isolation` beside the keys of a `graph`.
 //!
 //! `SIM_SEND_SEEDS=a..b` selects the seeds.
 
 mod bank;
+mod graph;
+mod isolation;
 mod load;
 
 use std::ops::Range;
@@ -19,11 +22,10 @@ use bank::{ACCOUNTS, Bank, EXACTLY_ONCE, Ledger};
 
 use crate::seeds;
 use crate::workers::faults::{self, Fault, LOSSLESS, RESTARTS};
-use crate::workers::{LEASE, Storage, Verdict, WorkerRing, ensure, log, retry};
+use crate::workers::{LEASE, Storage, Verdict, WorkerRing, Workload, ensure, log, retry};
 
 /// The seeds that run by default: each kind of storage at both consistency levels.
 const FEW: Range<u64> = 0..6;
-/// Calls cannot send while about 10 or 40 sends wait in their partition.
 const QUOTAS_BYTES: [u64; 2] = [16 * 1024, 64 * 1024];
 /// One partition may get the data of all former ones.
 const RESTORED_QUOTA_BYTES: u64 = 1024 * 1024;
@@ -35,17 +37,24 @@ const EXPORT_FINISHES: &str = "a busy ring without faults is exported at the fir
 const EXPORT_IS_EXACT: &str = "an export has each send once";
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
-const CAUGHT: [(Guard, u64, &str); 10] = [
-    (Guard::SendsInOrder, 0, EXACTLY_ONCE),
+const CAUGHT: [(Guard, u64, &str); 8] = [
+    (Guard::SendsInOrder, 9, EXACTLY_ONCE),
     (Guard::SendAfterSync, 1, EXACTLY_ONCE),
     (Guard::SendMarks, 0, EXACTLY_ONCE),
     (Guard::AckAfterSync, 14, EXACTLY_ONCE),
-    (Guard::RoomForReplies, 0, PROGRESS),
-    (Guard::FullInboxRuns, 9, PROGRESS),
-    (Guard::ExportHolds, 0, EXPORT_FINISHES),
-    (Guard::ImportPauses, 3, EXACTLY_ONCE),
+    (Guard::ExportHolds, 1, EXPORT_FINISHES),
+    (Guard::ImportPauses, 1, EXACTLY_ONCE),
     (Guard::ImportOnce, 0, EXACTLY_ONCE),
     (Guard::ExportConfirms, 33, EXPORT_IS_EXACT),
+];
+
+/// The same for the seeds of `isolation`.
+const CAUGHT_BY_ISOLATION: [(Guard, u64, &str); 5] = [
+    (Guard::FullKeyHoldsUp, 0, isolation::IS_ACCEPTED),
+    (Guard::RoomForReplies, 1, PROGRESS),
+    (Guard::FullInboxRuns, 1, PROGRESS),
+    (Guard::ShortBacklogsMove, 3, isolation::IS_ACCEPTED),
+    (Guard::FailingLogLeaves, 4, isolation::RESUMES),
 ];
 
 type BankRing = WorkerRing<Bank>;
@@ -110,11 +119,11 @@ async fn export_through_faults(ring: &BankRing) -> Result<Vec<SimulatedBackup>, 
     Ok(backups)
 }
 
-async fn read_idle_states(node: &Ring) -> Result<Vec<(&'static str, String)>, BoxError> {
+async fn read_idle_states(node: &Ring, keys: &[&'static str]) -> Result<Vec<(&'static str, String)>, BoxError> {
     let client = StateClient::new(Arc::new(node.clone()));
     let mut states = Vec::new();
 
-    for key in ACCOUNTS {
+    for &key in keys {
         let KeyReport { held, waiting, .. } = client.inspect(key).await?;
         if !waiting.is_empty() {
             return Err(format!("{key}: {waiting:?}").into());
@@ -126,21 +135,29 @@ async fn read_idle_states(node: &Ring) -> Result<Vec<(&'static str, String)>, Bo
     Ok(states)
 }
 
-/// Waits until nothing is left to do, and checks the accounts.
-async fn check_at_rest(ring: &BankRing) -> Result<Ledger, String> {
+/// Waits until nothing is left to do, and checks the keys. Each attempt begins with `end_trouble`.
+async fn check_keys_at_rest(
+    ring: &WorkerRing<impl Workload>,
+    keys: &[&'static str],
+    end_trouble: impl AsyncFn(&Ring) -> Result<(), BoxError>,
+) -> Result<Ledger, String> {
     // A send can pass from a key that is read later to one that was read earlier.
     let read_twice = async |node: &Ring| {
-        load::end_trouble(ring, node).await?;
+        end_trouble(node).await?;
 
-        let states = read_idle_states(node).await?;
-        if states == read_idle_states(node).await? { Ok(states) } else { Err("the states are changing".into()) }
+        let states = read_idle_states(node, keys).await?;
+        if states == read_idle_states(node, keys).await? { Ok(states) } else { Err("the states are changing".into()) }
     };
 
     let states = retry(ring, PROGRESS, read_twice).await?;
-    let ledger = Ledger::of(states.iter().map(|(key, state)| (*key, state.as_str())));
+    let ledger = Ledger::of(keys, states.iter().map(|(key, state)| (*key, state.as_str())));
 
     ledger.check_at_rest()?;
     Ok(ledger)
+}
+
+async fn check_at_rest(ring: &BankRing) -> Result<Ledger, String> {
+    check_keys_at_rest(ring, &ACCOUNTS, async |node| load::end_trouble(ring, node).await).await
 }
 
 /// Returns one of the ring's exports.
@@ -160,7 +177,7 @@ async fn run_bank(seed: u64) -> Result<SimulatedBackup, String> {
     ensure(sends >= SENDS_MIN, "calls send between faults", || format!("{sends} sends"))?;
 
     for backup in &backups {
-        Ledger::of(backup.states()).check_sends(EXPORT_IS_EXACT, &Vec::from_iter(backup.sends()))?;
+        Ledger::of(&ACCOUNTS, backup.states()).check_sends(EXPORT_IS_EXACT, &Vec::from_iter(backup.sends()))?;
     }
 
     for name in ring.names() {
@@ -185,25 +202,31 @@ async fn restore(seed: u64, backup: &SimulatedBackup) -> Verdict {
     // An operator may not know that the import has finished.
     import().await?;
 
-    let exported = Ledger::of(backup.states()).sends();
+    let exported = Ledger::of(&ACCOUNTS, backup.states()).sends();
     let restored = check_at_rest(&ring).await?.sends();
 
     ensure(restored >= exported, "an import loses no state", || format!("{restored} of {exported} sends"))
 }
 
-fn run_seed(seed: u64) -> Verdict {
+fn simulate(run: impl Future<Output = Verdict>) -> Verdict {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let (verdict, broken) =
-        crate::panics::watch(|| runtime.block_on(async { restore(seed, &run_bank(seed).await?).await }));
+    let (verdict, broken) = crate::panics::watch(|| runtime.block_on(run));
 
     broken.map_or(verdict, Err)
 }
 
+fn run_bank_seed(seed: u64) -> Verdict {
+    simulate(async { restore(seed, &run_bank(seed).await?).await })
+}
+
+fn run_isolation_seed(seed: u64) -> Verdict {
+    simulate(isolation::run(seed))
+}
+
 /// `SIM_GUARDS` names guards to switch off, to find a seed that needs them.
-#[test]
-fn sends_take_effect_once_and_in_order() {
+fn assert_seeds_pass(default_seeds: Range<u64>, run_seed: fn(u64) -> Verdict) {
     let _off = nats_ring::types::guard::without(&crate::guards::asked().concat());
-    let seeds = seeds::selected("SIM_SEND_SEEDS", FEW);
+    let seeds = seeds::selected("SIM_SEND_SEEDS", default_seeds);
 
     let fails = |seed: &u64| run_seed(*seed).inspect_err(|violation| println!("seed {seed}: {violation}")).is_err();
     let failed = Vec::from_iter(seeds.clone().filter(fails));
@@ -212,6 +235,21 @@ fn sends_take_effect_once_and_in_order() {
 }
 
 #[test]
+fn sends_take_effect_once_and_in_order() {
+    assert_seeds_pass(FEW, run_bank_seed);
+}
+
+#[test]
+fn sends_take_effect_promptly_beside_congested_keys() {
+    assert_seeds_pass(isolation::FEW, run_isolation_seed);
+}
+
+#[test]
 fn each_guard_of_sends_has_a_seed_that_fails_without_it() {
-    seeds::assert_guards_are_needed(&CAUGHT, run_seed);
+    seeds::assert_guards_are_needed(&CAUGHT, run_bank_seed);
+}
+
+#[test]
+fn each_guard_of_isolation_has_a_seed_that_fails_without_it() {
+    seeds::assert_guards_are_needed(&CAUGHT_BY_ISOLATION, run_isolation_seed);
 }

@@ -10,7 +10,8 @@ const REFRESH_MS = 1000;
 
 /** @typedef {{key: string, state_bytes: number, timer: number | null}} Summary */
 /** @typedef {{kind: string, name: string | null, peer?: string | null, sequence: number | null}} Cause */
-/** @typedef {Cause & {count: number, attempts: number, last_error: string | null, next_attempt: number}} Waiting */
+/** @typedef {{attempts: number, last_error: string | null, next_attempt: number, waits_for?: string | null}} Retry */
+/** @typedef {Cause & Retry & {count: number}} Waiting */
 /** @typedef {Cause & {attempt: number, outcome: string, age: number, duration: number}} Turn */
 /** @typedef {{prefix: string, failing: boolean, keys: Summary[], cursor: string | null, isLoading: boolean}} Listing */
 
@@ -142,7 +143,7 @@ function describeWaiting(work) {
   return facts({
     Waiting: describeCause(work) + behind,
     ...(work.last_error !== null && failure),
-    "Next attempt": describeTimer(work.next_attempt),
+    "Next attempt": work.waits_for ? `when key ${work.waits_for} has room` : describeTimer(work.next_attempt),
   });
 }
 

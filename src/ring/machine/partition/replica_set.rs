@@ -21,7 +21,7 @@ use crate::ring::machine::pacing;
 use crate::ring::machine::state::{ClaimChange, Learner, MachineState, PartitionPhase};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, NodeId, PartitionId};
+use crate::types::{Epoch, NodeId, NodeName, PartitionId};
 
 /// The recorded in-sync set, or an empty slice if this node does not hold the claim.
 pub(super) fn own_set(state: &MachineState, partition: PartitionId) -> &[NodeId] {
@@ -55,6 +55,34 @@ fn planned_replicas(state: &MachineState, partition: PartitionId) -> Option<BTre
     };
 
     Some(members.chain(substitute).filter(|id| state.view.is_live_target(id)).collect())
+}
+
+pub(crate) fn set_failing_logs(state: &mut MachineState, nodes: BTreeSet<NodeName>) {
+    if state.coordination.failing_logs != nodes {
+        state.coordination.failing_logs = nodes;
+        state.slots.touch_all();
+    }
+}
+
+/// The planned replicas that stay out of the set, because every wait for the disks would otherwise wait for theirs.
+/// Outside the set, they cannot take over with their outdated files. They remain learners, so they return at once.
+///
+/// None stays out unless the others suffice for the consistency level, and have working logs.
+fn spared_replicas(state: &MachineState, partition: PartitionId) -> BTreeSet<&NodeId> {
+    let failing = &state.coordination.failing_logs;
+    if failing.is_empty() || !guard::holds(Guard::FailingLogLeaves) {
+        return BTreeSet::new();
+    }
+
+    let Some(plan) = state.current_plan() else { return BTreeSet::new() };
+    let planned = planned_replicas(state, partition).unwrap_or_default();
+    let (spared, others): (BTreeSet<_>, BTreeSet<_>) = planned.into_iter().partition(|id| failing.contains(&id.node));
+
+    let is_working_member = |id: &&&NodeId| is_member(state, partition, id) && is_fit(state, partition, id);
+    let needed = plan.config.consistency.replicas_needed(plan.config.factor().get());
+    let is_owner_failing = state.view.planned_owner(partition).is_none_or(|owner| failing.contains(owner));
+
+    if is_owner_failing || others.iter().filter(is_working_member).count() < needed { BTreeSet::new() } else { spared }
 }
 
 /// Adopts a newer revision of this node's own claim, if there is one. Returns the claim's revision.
@@ -163,7 +191,9 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
         removal::keep_excluded(state, partition, members, &mut next);
     }
 
-    let next = owner_first(state, next.into_iter().cloned());
+    let spared = spared_replicas(state, partition);
+    let next = owner_first(state, next.difference(&spared).map(|id| (*id).clone()));
+
     let differs = next.len() != members.len() || next.iter().any(|id| !members.contains(id));
     (differs && !members.is_empty()).then_some(next)
 }

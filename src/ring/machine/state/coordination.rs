@@ -46,6 +46,8 @@ pub(crate) struct Coordination {
     pub(crate) degraded: BTreeSet<NodeName>,
     /// Members whose service cannot execute requests. They own only what no other member can.
     pub(crate) unable_to_serve: BTreeSet<NodeName>,
+    /// Members whose write-ahead log fails. Every owner uses this, and not only the coordinator.
+    pub(crate) failing_logs: BTreeSet<NodeName>,
 }
 
 impl Coordination {

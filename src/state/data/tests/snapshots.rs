@@ -61,7 +61,7 @@ impl Owner {
             timers: (0..rng.up_to(2)).map(|_| self.draw_timer()).collect(),
             cancels_named_timers: rng.hits(0.1),
             finished_send: self.data.sends.next_for(&key),
-            discards_sends: rng.hits(0.1).then(|| vec![self.draw_partition()]),
+            discards_sends: rng.hits(0.1),
             messages: vec![message; rng.up_to(2) as usize],
             discards_messages: rng.hits(0.1),
             ..TurnEffects::default()

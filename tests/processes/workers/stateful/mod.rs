@@ -9,6 +9,7 @@ mod failing_handlers;
 mod faults;
 mod fixture;
 mod generated;
+mod isolation;
 mod older_members;
 mod operators;
 mod schema;

@@ -16,7 +16,7 @@ use crate::common::release::Release;
 use crate::workers::fixture::{LIMIT, drain, get, settled, until};
 use crate::workers::upgrade::{NODES, replace, wait_for_more};
 
-/// An inbox takes at most 3/8 of the quota. That is only a part of a backlog, so the rest stays outgoing.
+/// An inbox of 0.6 takes at most 3/8 of the quota. That is only a part of a backlog, so the rest stays outgoing.
 const QUOTA: &str = "--state-quota 1MiB";
 const BACKLOG_SENDS: u64 = 20;
 const BACKLOG_SEND_BYTES: usize = 28 * 1024;
@@ -144,18 +144,19 @@ impl Backlog {
 
         fixture.call("fill", json!({ "key": backlog.sender, "to": backlog.target }), "fill").await;
         backlog.assert_waiting(node).await;
+        assert!(waiting_count(&report(node, &backlog.sender).await, "outgoing") > 0, "the inbox is not full");
 
         backlog
     }
 
     async fn assert_waiting(&self, node: &NodeProcess) {
         // A send is at both ends until its sender has deleted it.
-        eventually(LIMIT, "each send waits at one end, and both ends have some", || async {
+        eventually(LIMIT, "each send waits at one end", || async {
             let outgoing = waiting_count(&report(node, &self.sender).await, "outgoing");
             let received = waiting_count(&report(node, &self.target).await, "send");
 
-            let is_split = outgoing > 0 && received > 0 && outgoing + received == BACKLOG_SENDS;
-            is_split.then_some(()).ok_or(format!("{outgoing} outgoing, {received} received"))
+            let is_complete = received > 0 && outgoing + received == BACKLOG_SENDS;
+            is_complete.then_some(()).ok_or(format!("{outgoing} outgoing, {received} received"))
         })
         .await;
 
@@ -199,6 +200,9 @@ async fn each_send_and_timer_in_the_releases_data_directory_takes_effect_once(re
     let node = fixture.start(Path::new(PROGRAM), &on_disk).await;
     in_snapshot.assert_waiting(&node).await;
     in_log.assert_waiting(&node).await;
+
+    // A full inbox no longer refuses deliveries.
+    wait_until_sent(&node, &in_log.sender, &["backlog-first", "backlog-second", "distant"]).await;
 
     fixture.accept_pending().await;
     in_snapshot.assert_takes_effect_once(&node).await;

@@ -1,0 +1,86 @@
+//! A node whose write-ahead log fails gives up its partitions and leaves the in-sync sets, if the ring can spare it.
+
+use nats_ring::PartitionId;
+use nats_ring::types::Consistency;
+use serde_json::json;
+
+use super::fixture::{Fixture, SECOND, THREE};
+use super::sends::{failing_keys, send_to, spread_keys};
+
+const PARTITIONS: u16 = 3;
+
+/// Makes the disk of the node `a` full, and then sends from each partition to the key `bob`.
+async fn send_with_full_disk(replicas: u8, consistency: Consistency) -> Fixture {
+    let fixture = Fixture::with_data_dir(PARTITIONS);
+    fixture.configure(replicas, consistency).await;
+    fixture.start(&THREE).await;
+    fixture.ring.node("a").set_disk_full(true);
+
+    for key in spread_keys::<3>(&fixture) {
+        fixture.run(&key, send_to("bob", &json!({"add": 1}))).await.unwrap();
+    }
+
+    fixture
+}
+
+fn count_in_sync(fixture: &Fixture, node: &str) -> usize {
+    let status = fixture.ring.node("b").status();
+    let has_node = |partition: &PartitionId| {
+        status.partitions[partition.index()].replicas.iter().any(|name| name.as_str() == node)
+    };
+
+    (0..PARTITIONS).map(PartitionId::new).filter(has_node).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn sends_resume_without_the_node_and_it_returns_once_its_log_works() {
+    for (replicas, consistency) in [(3, Consistency::Quorum), (2, Consistency::Eventual), (1, Consistency::Eventual)] {
+        let fixture = send_with_full_disk(replicas, consistency).await;
+        fixture.ring.advance(SECOND * 15).await;
+
+        assert_eq!(fixture.account("bob").await.count, 3, "{replicas} replicas");
+        assert_eq!(count_in_sync(&fixture, "a"), 0);
+        assert!(fixture.has_alert("keep-failing") && !fixture.has_alert("service-down"));
+
+        fixture.ring.node("a").set_disk_full(false);
+        fixture.until("the node owns again", || !fixture.ring.node("a").owned_partitions().is_empty()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_outdated_files_of_the_node_are_not_used_when_it_restarts_first() {
+    let fixture = send_with_full_disk(3, Consistency::Quorum).await;
+    fixture.ring.advance(SECOND * 15).await;
+    fixture.crash_all().await;
+
+    fixture.service().start_in(&fixture.ring, "a").await.unwrap();
+    fixture.ring.advance(SECOND * 30).await;
+    assert_eq!(fixture.ring.node("a").owned_partitions(), []);
+
+    fixture.start(&["b", "c"]).await;
+    assert_eq!(fixture.account("bob").await.count, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_node_returns_to_the_sets_when_a_quorum_needs_it() {
+    let fixture = send_with_full_disk(3, Consistency::Quorum).await;
+    fixture.ring.advance(SECOND * 15).await;
+
+    fixture.ring.crash("c").await;
+    fixture.ring.advance(SECOND * 10).await;
+
+    assert_eq!(fixture.add("bob").await, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_continue_and_the_alert_says_why_sends_wait_if_the_level_needs_the_node() {
+    let fixture = send_with_full_disk(3, Consistency::Strong).await;
+    fixture.until("the alert", || fixture.has_alert("is not delivered: a cannot save writes to disk")).await;
+
+    assert_eq!(fixture.add("bob").await, 1);
+    assert_eq!(failing_keys(&fixture).await, [""; 0], "nothing is wrong with the senders");
+
+    fixture.ring.node("a").set_disk_full(false);
+    fixture.ring.advance(SECOND * 40).await;
+    assert_eq!(fixture.account("bob").await.count, 4);
+}

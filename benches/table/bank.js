@@ -26,6 +26,7 @@ function handle(path, { state, body }) {
   if (path === "/totals") return totals;
   if (path === "/delays") return delays.splice(0);
   if (path === "/call/add") return { state: (state ?? 0) + 1 };
+  if (path === "/call/fail") return {};
   if (path === "/call/stray") return { send: Array(body.count).fill(STRAY_SEND) };
 
   if (path === "/call/credit" || path === "/message") {

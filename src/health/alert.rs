@@ -192,7 +192,7 @@ impl AlertKind {
                 "fix the cause; if the ring needs those messages, publish them again, which also reaches other consumers"
             }
             Self::StateStalled => {
-                "fix the cause; 'nats-ring state list --failing' and 'nats-ring state get KEY' show the details"
+                "fix the cause; 'nats-ring state get KEY' shows the details, and 'nats-ring state list --failing' any keys that fail"
             }
             Self::TokensInvalid => "correct the file of --http-tokens; until then, the previous tokens stay valid",
         }

@@ -14,7 +14,7 @@ use super::executor::TurnExecutor;
 use super::handler::{RawHandler, StateHandler, TypedHandler};
 use super::publisher::{MessageSink, Publisher};
 use super::recent_turns::RecentTurns;
-use super::scheduler::DueScheduler;
+use super::scheduler::{DueScheduler, SharedSlots};
 use super::service::StateService;
 use super::stats::Counters;
 use super::store::StateStore;
@@ -50,7 +50,10 @@ pub(crate) struct StateSettings {
     pub(crate) publish: Vec<String>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) sync: bool,
+    /// For timers, and for sends.
     pub(crate) background_concurrency: usize,
+    /// For both together.
+    pub(crate) shared_concurrency: usize,
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
     /// Stands for the sidecar's settings on which all nodes should agree.
@@ -67,6 +70,7 @@ impl Default for StateSettings {
             data_dir: None,
             sync: false,
             background_concurrency: DEFAULT_BACKGROUND_CONCURRENCY,
+            shared_concurrency: usize::MAX,
             forward_headers: Vec::new(),
             settings_label: None,
         }
@@ -411,13 +415,15 @@ impl StateSettings {
 
         let service = Arc::clone(service);
         let concurrency = self.background_concurrency;
+        let slots = SharedSlots::new(self.shared_concurrency);
         let timeout = ring.call_timeout();
         let bus = ring.bus();
         let node = ring.name().clone();
 
         ring.spawn_background("state", async move {
             let executor = &service.executor;
-            let [timers, sends] = DueKind::ALL.map(|kind| DueScheduler { executor, kind, concurrency, timeout });
+            let [timers, sends] =
+                DueKind::ALL.map(|kind| DueScheduler { executor, kind, concurrency, slots: &slots, timeout });
             let courier = Courier::new(executor);
             let publisher = Publisher::new(executor, &sink);
             let room_subject = subject::room(&executor.publish_rules.ring);

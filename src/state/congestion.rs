@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::data::backlogs::Backlogs;
+use super::account::MemoryAccount;
 use super::data::due::{DueKind, Stall};
 use super::held::HeldPartition;
 use crate::types::Time;
@@ -19,40 +19,60 @@ const FULL_PERCENT: u64 = 85;
 /// The longest backlogs can be those of keys that other nodes own.
 const FULL_KEYS_MAX: usize = 8;
 
-/// The key with the longest backlog among the full ones that this node owns.
+const MULTIPLYING: &str = "its sends have multiplied until no room is left: fix its handler if that is an endless loop, \
+                           and otherwise raise --memory";
+const SLOW: &str =
+    "they arrive faster than it handles them: make its handler faster, or spread its work over more keys";
+
+/// A full key that this node owns.
 struct FullKey {
     bytes: u64,
     description: String,
-    /// Otherwise it is only slow.
-    is_stuck: bool,
+    /// Otherwise it is only slow, or waits for another key.
+    is_at_fault: bool,
 }
 
 /// What the owned partitions have shown so far.
-pub(super) struct Congestion {
+pub(super) struct Congestion<'a> {
+    account: &'a MemoryAccount,
     /// With their backlogs, longest first.
     full_keys: Vec<(Arc<str>, u64)>,
     full_key: Option<FullKey>,
     holdup: Option<Stall>,
     overdue: Option<Stall>,
+    /// The timers and sends that have failed.
+    failing: usize,
     /// For each operation or timer that is running, the number of its turns and one of their keys.
     running: BTreeMap<String, (usize, Arc<str>)>,
 }
 
-impl Congestion {
-    pub(super) fn new(backlogs: &Backlogs) -> Self {
+impl<'a> Congestion<'a> {
+    pub(super) fn new(account: &'a MemoryAccount) -> Self {
+        let backlogs = account.backlogs();
         let min_bytes = backlogs.room().backlog_max_bytes() * FULL_PERCENT / 100;
         let full_keys = backlogs.longest().into_iter().filter(|(_, bytes)| *bytes > min_bytes).take(FULL_KEYS_MAX);
 
-        Self { full_keys: full_keys.collect(), full_key: None, holdup: None, overdue: None, running: BTreeMap::new() }
+        Self {
+            account,
+            full_keys: full_keys.collect(),
+            full_key: None,
+            holdup: None,
+            overdue: None,
+            failing: 0,
+            running: BTreeMap::new(),
+        }
     }
 
     pub(super) fn observe(&mut self, held: &HeldPartition, now: Time) {
-        let full_key = self.full_keys.iter().find_map(|(key, bytes)| describe_full_key(held, key, *bytes));
-        self.full_key = self.full_key.take().into_iter().chain(full_key).max_by_key(|key| key.bytes);
+        let full_key =
+            self.full_keys.iter().find_map(|(key, bytes)| describe_full_key(held, self.account, key, *bytes));
+        self.full_key = self.full_key.take().into_iter().chain(full_key).max_by_key(|key| (key.is_at_fault, key.bytes));
         self.holdup = self.holdup.take().into_iter().chain(describe_holdup(held, now)).min();
 
         for kind in DueKind::ALL {
             self.overdue = self.overdue.take().into_iter().chain(describe_overdue(held, kind, now)).min();
+
+            self.failing += held.data.due_index(kind).failing_keys().count();
 
             for key in held.data.due_index(kind).running_keys() {
                 let entry = self.running.entry(name_of_turn(held, kind, key));
@@ -61,15 +81,20 @@ impl Congestion {
         }
     }
 
-    /// `failure` describes the oldest work that keeps failing. A full key that is stuck comes first, because it holds
+    /// `failure` describes the oldest work that keeps failing. A full key that is at fault comes first, because it holds
     /// up others.
     pub(super) fn describe(self, failure: Option<String>) -> Option<String> {
         let overdue = self.describe_occupation();
 
-        match self.full_key {
-            Some(key) if key.is_stuck || failure.is_none() => Some(key.description),
-            _ => failure.or(self.holdup.map(|stall| stall.description)).or(overdue),
-        }
+        let description = match self.full_key {
+            Some(key) if key.is_at_fault || failure.is_none() => key.description,
+            _ => failure.or(self.holdup.map(|stall| stall.description)).or(overdue)?,
+        };
+
+        Some(match self.failing {
+            0 | 1 => description,
+            count => format!("{description}; {count} timers and sends are failing on this node"),
+        })
     }
 
     fn describe_occupation(&self) -> Option<String> {
@@ -88,28 +113,25 @@ impl Congestion {
 }
 
 /// `None` if the partition has no send for the key.
-fn describe_full_key(held: &HeldPartition, key: &Arc<str>, bytes: u64) -> Option<FullKey> {
+fn describe_full_key(held: &HeldPartition, account: &MemoryAccount, key: &Arc<str>, bytes: u64) -> Option<FullKey> {
     let sends = &held.data.sends;
     let (_, next) = sends.next_for(key)?;
     let error = sends.due.attempts_of(key).and_then(|attempts| attempts.last_error.as_deref());
 
-    let obstacle = match sends.due.holdup_of(key).map(|holdup| holdup.full_key()) {
-        Some(Some(other)) => Some(format!("it only waits for key '{other:.128}', which is full too")),
-        Some(None) => Some(
-            "its sends have multiplied until no room is left: fix its handler if that is an endless loop, and \
-             otherwise raise --memory"
-                .to_owned(),
-        ),
-        None => error.map(|error| format!("{} keeps failing: {error}", next.describe())),
+    let holdup = sends.due.holdup_of(key).map(|holdup| holdup.full_key(key, &account.backlogs()));
+
+    let (is_at_fault, cause) = match (holdup, error) {
+        (Some(Some(other)), _) => (false, format!("it only waits for key '{other:.128}', which is full too")),
+        (Some(None), _) => (true, MULTIPLYING.to_owned()),
+        (None, Some(error)) => (true, format!("{} keeps failing: {error}", next.describe())),
+        (None, None) => (false, SLOW.to_owned()),
     };
 
-    let is_stuck = obstacle.is_some();
-    let cause = obstacle.unwrap_or_else(|| "they arrive faster than it handles them".to_owned());
     let description = format!(
         "key '{key:.128}' is full with {bytes} bytes of sends, and holds up the turns that send to it; {cause}"
     );
 
-    Some(FullKey { bytes, description, is_stuck })
+    Some(FullKey { bytes, description, is_at_fault })
 }
 
 fn describe_holdup(held: &HeldPartition, now: Time) -> Option<Stall> {

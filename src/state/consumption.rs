@@ -71,7 +71,7 @@ impl Handler for StateConsumer {
         }
 
         let ticket = MessageTicket { epoch: grant.epoch(), sequence: message.sequence, attempt: message.attempt };
-        self.store.owned(grant)?.offered.insert(ticket, Arc::new(message.clone()));
+        self.store.owned(grant)?.offer(ticket, Arc::new(message.clone()));
         let _offered = OfferedMessage { store: &self.store, grant, ticket };
 
         let call = ring.call(&message.key, InternalOperation::Message.name(), postcard::to_stdvec(&ticket)?);
@@ -80,7 +80,8 @@ impl Handler for StateConsumer {
         let mut held = self.store.slot(grant.partition).lock();
         held.offered.remove(&ticket);
 
-        if let Some(message) = held.held_up_messages.get(&*message.key).filter(|message| message.ticket == ticket) {
+        if let Some(message) = held.held_up_messages.get(&*message.key).filter(|message| message.ticket == Some(ticket))
+        {
             return Err(HeldUp { reason: message.holdup.describe(), resumed: message.resumed.clone() }.into());
         }
 

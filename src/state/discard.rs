@@ -13,8 +13,10 @@ use super::client::{CONCURRENT_PARTITIONS, StateClient};
 use super::data::rows::MessageId;
 use super::inspection::{UndeliveredRange, UndeliveredRequest, encode};
 use super::operation::InternalOperation;
+use super::report::{EventKind, WaitingWork};
 use crate::rpc::{CallError, Resend};
 use crate::service::ServiceError;
+use crate::types::ErrorCode;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -40,8 +42,16 @@ impl StateClient {
     }
 
     pub(crate) async fn discard(&self, key: &str) -> Result<DiscardOutcome, CallError> {
-        // A caller that cannot address partitions can still reach the key.
-        let partitions = self.key_per_partition().unwrap_or_default().into_iter().map(|partition| (partition, None));
+        match self.find_undelivered(key, key, None).await {
+            Ok(_) => {}
+            // The owner lacks the request, or the caller cannot address partitions.
+            Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {
+                return self.discard_at_older_owner(key).await;
+            }
+            Err(error) => return Err(error),
+        }
+
+        let partitions = self.key_per_partition()?.into_iter().map(|partition| (partition, None));
         let (mut senders, mut is_complete) = self.find_senders(key, partitions.collect()).await;
 
         let mut count = self.discard_received(key).await?;
@@ -65,6 +75,19 @@ impl StateClient {
         }
 
         Ok(DiscardOutcome { count, is_complete: is_complete && senders.is_empty() })
+    }
+
+    /// An owner of release 0.6 would also discard the key's own sends that it cannot deliver.
+    async fn discard_at_older_owner(&self, key: &str) -> Result<DiscardOutcome, CallError> {
+        let is_undeliverable = |work: &WaitingWork| work.kind == EventKind::Outgoing && work.last_error.is_some();
+
+        if self.inspect(key).await?.waiting.iter().any(is_undeliverable) {
+            let message = "the key's owner runs release 0.6, which would also discard the key's sends to other keys; \
+                           upgrade all nodes";
+            return Err(ServiceError::not_executed(ErrorCode::PreconditionFailed, message).into());
+        }
+
+        Ok(DiscardOutcome { count: self.discard_received(key).await?, is_complete: false })
     }
 
     async fn discard_received(&self, key: &str) -> Result<u64, CallError> {
@@ -92,7 +115,7 @@ impl StateClient {
         through: Option<MessageId>,
     ) -> Result<UndeliveredRange, CallError> {
         let target = self.caller.partition_of(key.as_bytes());
-        let target = target.ok_or_else(|| ServiceError::internal("the key's partition is not known"))?;
+        let target = target.ok_or_else(|| ServiceError::bad_request("the key's partition is not known"))?;
         let payload = encode(&UndeliveredRequest { to: key.to_owned(), target, through })?;
 
         self.call(partition, InternalOperation::Undelivered, payload, Resend::Read).await

@@ -67,7 +67,8 @@ impl WorkKind {
 
 /// A stream message that is held up. Its consumer continues when this is resumed or dropped.
 pub(super) struct HeldUpMessage {
-    pub(super) ticket: MessageTicket,
+    /// The attempt that was held up. `None` once the next has begun, which may have the same ticket after a pause.
+    pub(super) ticket: Option<MessageTicket>,
     pub(super) holdup: Holdup,
     pub(super) resumed: CancellationToken,
 }
@@ -288,6 +289,14 @@ impl HeldPartition {
 
     pub(super) fn dead_letter_mark(&self, message: &StreamMessage) -> Option<MarkRow> {
         self.data.applied.dead_letter_mark(&message.key, message.sequence, message.timestamp_nanos)
+    }
+
+    pub(super) fn offer(&mut self, ticket: MessageTicket, message: Arc<StreamMessage>) {
+        if let Some(held_up) = self.held_up_messages.get_mut(&*message.key) {
+            held_up.ticket = None;
+        }
+
+        self.offered.insert(ticket, message);
     }
 
     pub(super) fn offered_message(&self, ticket: MessageTicket) -> Result<&Arc<StreamMessage>, ServiceError> {

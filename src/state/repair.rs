@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde_json::value::RawValue;
 
+use super::account::MemoryAccount;
 use super::backup::records;
 use super::data::due::DueKind;
 use super::data::rows::MessageId;
@@ -42,7 +43,7 @@ impl TurnExecutor {
         let output = match operation {
             InternalOperation::Set => plan_replacement(&request.payload)?,
             InternalOperation::Delete => plan_deletion(&*self.store.owned(grant)?, &key, &request.payload)?,
-            InternalOperation::Discard => plan_discard(&*self.store.owned(grant)?, &key)?,
+            InternalOperation::Discard => plan_discard(&*self.store.owned(grant)?, &self.store.account, &key)?,
             _ => plan_skip(&*self.store.owned(grant)?, &key)?,
         };
 
@@ -80,11 +81,11 @@ fn plan_deletion(held: &HeldPartition, key: &str, payload: &[u8]) -> Result<Turn
 
 /// Fails for a key that only waits for a full one, because nothing is wrong with its sends. That key has a longer
 /// backlog, so the operator who follows the errors arrives at the cause.
-fn plan_discard(held: &HeldPartition, key: &Arc<str>) -> Result<TurnOutput, ServiceError> {
+fn plan_discard(held: &HeldPartition, account: &MemoryAccount, key: &Arc<str>) -> Result<TurnOutput, ServiceError> {
     const LOGGED_SENDS_MAX: usize = 100;
 
     let sends = &held.data.sends;
-    if let Some(full_key) = sends.due.holdup_of(key).and_then(|holdup| holdup.full_key()) {
+    if let Some(full_key) = sends.due.holdup_of(key).and_then(|holdup| holdup.full_key(key, &account.backlogs())) {
         let message = format!(
             "the sends to key '{key:.128}' are not failing, and only wait for key '{full_key:.128}', which is full; \
              look at that key with 'nats-ring state get'"

@@ -1,6 +1,6 @@
 //! Starts the turns of timers or of received sends in the partitions that this node owns, each with a call to its key.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -63,11 +63,33 @@ impl AttemptSchedule {
     }
 }
 
+/// The attempts that the schedulers of timers and of sends may run together.
+pub(super) struct SharedSlots {
+    total: usize,
+    /// By `DueKind`.
+    running: [AtomicUsize; 2],
+}
+
+impl SharedSlots {
+    pub(super) fn new(total: usize) -> Self {
+        Self { total, running: Default::default() }
+    }
+
+    /// Each kind always has one.
+    fn left_for(&self, kind: DueKind) -> usize {
+        let others = DueKind::ALL.into_iter().filter(|other| *other != kind);
+        let taken: usize = others.map(|other| self.running[other as usize].load(Ordering::Relaxed)).sum();
+
+        self.total.saturating_sub(taken).max(1)
+    }
+}
+
 pub(super) struct DueScheduler<'a> {
     pub(super) executor: &'a TurnExecutor,
     pub(super) kind: DueKind,
     /// Maximum number of attempts at once.
     pub(super) concurrency: usize,
+    pub(super) slots: &'a SharedSlots,
     /// The time limit of one attempt.
     pub(super) timeout: Duration,
 }
@@ -93,8 +115,10 @@ impl DueScheduler<'_> {
         loop {
             let now = store.clock.now();
             let concurrency = self.concurrency.min(self.executor.handler.background_concurrency());
+            let concurrency = concurrency.min(self.slots.left_for(self.kind));
 
             let due = self.take_due(&mut schedule, concurrency, now);
+            self.slots.running[self.kind as usize].store(schedule.running, Ordering::Relaxed);
             attempts.extend(due.into_iter().map(|work| self.attempt(work, &warnings)));
 
             // An operator's repair can bring a retry forward.

@@ -102,7 +102,7 @@ impl StateStats {
 
         let now = store.clock.now();
         let mut stall = store.oldest_departed_stall();
-        let mut congestion = Congestion::new(&store.account.backlogs());
+        let mut congestion = Congestion::new(&store.account);
         let mut needs_sends_label = false;
 
         for (partition, slot) in store.slots() {

@@ -210,7 +210,7 @@ impl HeldPartition {
                     self.data.due(kind).hold_up(&key, holdup);
                 } else if let TurnKind::Message(ticket, _) = turn.kind {
                     let resumed = CancellationToken::new();
-                    self.held_up_messages.insert(key, HeldUpMessage { ticket, holdup, resumed });
+                    self.held_up_messages.insert(key, HeldUpMessage { ticket: Some(ticket), holdup, resumed });
                 }
             }
             _ => {}

@@ -52,6 +52,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::exclusive::",
     "processes::workers::stateful::faults::",
     "processes::workers::stateful::isolation::resources::",
+    "processes::workers::stateful::isolation::hanging_",
     // These inject faults or wait for long timeouts. `make test` has the ordinary use of the same features.
     "embedded::hook_faults::",
     "embedded::store_conformance::cluster::",

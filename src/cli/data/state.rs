@@ -16,7 +16,9 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, one_line};
 use crate::cli::common::signals::Signals;
 use crate::http::state_json;
+use crate::rpc::{CallError, Rejection};
 use crate::state::{EventKind, KeyReport, ReplyEvent, STATE_KIND, StateClient, TurnSummary, WaitingWork};
+use crate::types::{ErrorCode, NOT_EXECUTED};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
@@ -323,12 +325,23 @@ async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArg
 }
 
 async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
-    let (was_skipped, send) = connect(&client).await?.skip(&key).await.map_err(call_failure)?;
+    let state = connect(&client).await?;
+    let (was_skipped, send) = state.skip(&key).await.map_err(repair_failure)?;
 
     if !was_skipped {
+        let waiting = state.inspect(&key).await.map(|report| report.waiting).unwrap_or_default();
+
+        let advice = match waiting.into_iter().find_map(|work| work.waits_for) {
+            Some(other) => format!("it only waits for room to send to key '{}', so look at that key", one_line(&other)),
+            None => {
+                "for a consumed message that fails, use 'nats-ring stream skip', and for a timer, fix the worker or \
+                     the state"
+                    .to_owned()
+            }
+        };
+
         let message = format!(
-            "key '{}' has no message that failed in ring '{}', and no failing send to it; for a consumed message, use \
-             'nats-ring stream skip', and for a timer, fix the worker or the state",
+            "key '{}' has no message that failed in ring '{}', and no failing send to it; {advice}",
             one_line(&key),
             client.platform
         );
@@ -341,7 +354,7 @@ async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
 }
 
 async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
-    let outcome = connect(&client).await?.discard(&key).await.map_err(call_failure)?;
+    let outcome = connect(&client).await?.discard(&key).await.map_err(repair_failure)?;
     let count = outcome.count;
     let remainder = if outcome.is_complete { "" } else { "; more may arrive from senders that cannot deliver now" };
 
@@ -352,6 +365,19 @@ async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
 
     let text = format!("discarded {count} sends to '{}' in ring '{}'{remainder}", one_line(&key), client.platform);
     client.output().document_or_line(&json!({ "key": key, "skipped": true, "sends": count }), &text)
+}
+
+/// A skip waits for the key's running turn, and the key that needs one often has a handler that hangs.
+fn repair_failure(error: CallError) -> CliError {
+    if error.code() != ErrorCode::Unavailable.as_str() {
+        return call_failure(error);
+    }
+
+    let text = error.to_string();
+    let cause = Rejection::from_message(&text).cause();
+    let advice = "retry, and if the key's handler hangs, add a --timeout above the sidecars' --call-timeout";
+
+    CliError::new(Code::TryAgain, format!("{NOT_EXECUTED}: {cause}; {advice} (unavailable)"))
 }
 
 fn not_found(key: &str, client: &ClientArgs) -> CliError {

@@ -131,8 +131,9 @@ fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<Stat
         dedup_window: settings.value("dedup-window", dedup_window)?,
         publish: settings.optional("publish", subject_patterns)?.unwrap_or_default(),
         sync: settings.value("sync", parse::boolean)?,
-        // A backlog of timers or of sends must leave the worker free for calls.
+        // A backlog of timers and sends must leave the worker free for calls.
         background_concurrency: (calls.max_calls / 2).max(1),
+        shared_concurrency: calls.max_calls * 3 / 4,
         ..StateSettings::default()
     })
 }

@@ -22,6 +22,8 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(4);
 const QUIET_DIVISOR: u64 = 16;
 /// A report lists the backlogs from this fraction (1/n) of the length at which a key is full.
 const LISTED_DIVISOR: u64 = 4;
+/// A report is due early only after a change of at least this fraction (1/n) of the account.
+const CHANGE_MIN_DIVISOR: u64 = 256;
 /// Keeps a report within the smallest supported message size.
 const LISTED_KEYS_MAX: usize = 2048;
 
@@ -129,7 +131,8 @@ impl Backlogs {
 
     /// This node's part of the backlogs that are, or may soon be, those of full keys. The longest comes first.
     pub(in crate::state) fn longest(&self) -> Vec<(Arc<str>, u64)> {
-        let min_bytes = self.room().backlog_max_bytes() / LISTED_DIVISOR;
+        // When no room is left, every key is full, and there can be too many to sort.
+        let min_bytes = self.room().backlog_max_bytes().max(short_backlog_bytes(self.account_bytes)) / LISTED_DIVISOR;
         if self.usage.total_bytes() < min_bytes {
             return Vec::new();
         }
@@ -145,9 +148,9 @@ impl Backlogs {
 
     /// Whether this node's use has changed so much that the next regular report would come too late.
     pub(in crate::state) fn is_report_due(&self) -> bool {
-        let free_bytes = self.room().backlog_max_bytes().max(short_backlog_bytes(self.account_bytes));
+        let min_bytes = (self.room().backlog_max_bytes() / QUIET_DIVISOR).max(self.account_bytes / CHANGE_MIN_DIVISOR);
 
-        self.usage.total_bytes().abs_diff(self.reported_bytes) >= free_bytes / QUIET_DIVISOR
+        self.usage.total_bytes().abs_diff(self.reported_bytes) >= min_bytes
     }
 
     /// `None` if the other nodes need not know of this node's sends.
@@ -230,6 +233,15 @@ mod tests {
 
         large.expire(Time::ZERO + REPORT_LIFETIME);
         assert_eq!((large.of("key"), large.room().backlog_max_bytes()), (1000, 999_000));
+    }
+
+    #[test]
+    fn a_full_account_of_short_backlogs_lists_no_key() {
+        let mut backlogs = Backlogs::new(100_000);
+        backlogs.replace_usage(SendUsage::default(), SendUsage { outgoing_bytes: 0, inbox_bytes: 100_000 });
+        (0..250).for_each(|key| backlogs.apply(BacklogChange { key: key.to_string().into(), bytes: 400 }));
+
+        assert_eq!((backlogs.room().backlog_max_bytes(), backlogs.longest()), (0, Vec::new()));
     }
 
     #[test]

@@ -4,13 +4,15 @@
 
 use std::sync::Arc;
 
+use super::backlogs::Backlogs;
 use super::send_limits::{SendDemand, Shortage};
 use crate::types::Time;
 
 #[derive(Debug, Clone)]
 pub(in crate::state) struct Holdup {
     pub(in crate::state) demand: SendDemand,
-    pub(in crate::state) shortage: Shortage,
+    /// At the last attempt.
+    shortage: Shortage,
     /// When the work was first held up.
     pub(in crate::state) since: Time,
     /// When it was last held up or resumed.
@@ -34,9 +36,12 @@ impl Holdup {
         !std::mem::replace(&mut self.is_resumed, true)
     }
 
-    /// The key that the work waits for, unless it waits for room in the whole ring.
-    pub(in crate::state) fn full_key(&self) -> Option<&Arc<str>> {
-        (self.shortage == Shortage::FullTarget).then_some(&self.demand.target)
+    /// The key that the work of `key` waits for, unless it waits for room in the whole ring. The shortage at the last
+    /// attempt may be out of date, and two keys would then appear to wait for each other.
+    pub(in crate::state) fn full_key(&self, key: &str, backlogs: &Backlogs) -> Option<&Arc<str>> {
+        let shortage = backlogs.admit(key, &self.demand).err().unwrap_or(self.shortage);
+
+        (shortage == Shortage::FullTarget).then_some(&self.demand.target)
     }
 
     pub(in crate::state) fn describe(&self) -> String {

@@ -48,7 +48,9 @@ impl Shortage {
     pub(in crate::state) fn describe(self, target: &str) -> String {
         match self {
             Self::FullTarget => format!("key '{target:.128}' is full, because too many sends wait for it"),
-            Self::NoRoom => format!("the ring has no room for more sends to key '{target:.128}'"),
+            Self::NoRoom => {
+                format!("so many sends wait in the ring that there is no room for more to key '{target:.128}'")
+            }
         }
     }
 }
@@ -111,13 +113,20 @@ impl SendRoom {
 
         let has_room = match is_send {
             true => demand.growth_bytes() == 0 || self.used_bytes < self.growth_bound_bytes(is_long),
-            false => {
-                let is_assured = target_bytes + demand.added_bytes <= self.assured_bytes();
-                self.free_bytes() > 0 || is_assured && self.used_bytes < self.bound_bytes()
-            }
+            false => self.free_bytes() > 0 || self.is_within_reserve(demand.added_bytes, target_bytes),
         };
 
         if has_room { Ok(()) } else { Err(Shortage::NoRoom) }
+    }
+
+    /// Whether a call, timer or message may send although the account is used up: to a backlog that stays short, or
+    /// to an empty one while a quarter of the reserve is free.
+    fn is_within_reserve(self, added_bytes: u64, target_bytes: u64) -> bool {
+        if target_bytes + added_bytes <= self.assured_bytes() {
+            return self.used_bytes < self.bound_bytes();
+        }
+
+        target_bytes == 0 && self.assured_bytes() > 0 && self.used_bytes < self.bound_bytes() - self.account_bytes / 4
     }
 
     /// Where the turns of sends stop multiplying. Long backlogs get only half of the reserve, so that an endless loop
@@ -159,9 +168,10 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_account_a_call_can_only_add_to_a_short_backlog() {
+    fn beyond_the_account_a_call_can_only_add_to_a_short_or_empty_backlog() {
+        assert_eq!([223, 224].map(|used| room(used, 1).admit(&demand(700_000, None), 0, 0)), [Ok(()), Err(NoRoom)]);
+        assert_eq!(room(130, 1).admit(&demand(700_000, None), 0, 1000), Err(NoRoom));
         assert_eq!(room(192, 31).admit(&demand(1000, None), 0, 100_000), Ok(()));
-        assert_eq!(room(192, 31).admit(&demand(700_000, None), 0, 0), Err(NoRoom));
         assert_eq!(room(192, 32).admit(&demand(1000, None), 0, 0), Err(NoRoom));
         assert_eq!(room(256, 0).admit(&demand(1000, None), 0, 0), Err(NoRoom));
     }

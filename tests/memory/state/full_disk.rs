@@ -34,7 +34,7 @@ fn count_in_sync(fixture: &Fixture, node: &str) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn sends_resume_without_the_node_and_it_returns_once_its_log_works() {
-    for (replicas, consistency) in [(3, Consistency::Quorum), (2, Consistency::Eventual), (1, Consistency::Eventual)] {
+    for (replicas, consistency) in [(3, Consistency::Quorum), (3, Consistency::Eventual), (1, Consistency::Eventual)] {
         let fixture = send_with_full_disk(replicas, consistency).await;
         fixture.ring.advance(SECOND * 15).await;
 
@@ -70,6 +70,15 @@ async fn the_node_returns_to_the_sets_when_a_quorum_needs_it() {
     fixture.ring.advance(SECOND * 10).await;
 
     assert_eq!(fixture.add("bob").await, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_follower_stays_in_its_sets_so_that_it_can_take_over() {
+    let fixture = send_with_full_disk(2, Consistency::Eventual).await;
+    fixture.ring.advance(SECOND * 15).await;
+
+    let status = fixture.ring.node("b").status();
+    assert!(status.partitions.iter().all(|partition| partition.replicas.len() == 2), "{status:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -112,6 +112,7 @@ async fn thirty_keys_that_fill_one_after_another_leave_room_for_other_sends() {
     }
 
     assert_send_arrives_at_once(&fixture, "ann", "bob").await;
+    fixture.run("ann", send_to("cy", &json!({"label": "x".repeat(700_000)}))).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,6 +160,23 @@ async fn the_list_the_alert_and_a_discard_lead_to_the_cause_and_spare_the_keys_t
     assert_eq!(client.discard_sends(BROKEN).await, Ok(accepted as u64));
     fixture.ring.advance(SECOND).await;
     assert_eq!(fixture.account("forwarder-0").await.count, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_key_that_only_waits_does_not_hide_the_failing_keys_of_its_node() {
+    let (fixture, _) = ring_with_full_key(12).await;
+    let keys = spread_keys::<12>(&fixture);
+    let owner = fixture.others(BROKEN).remove(0);
+    let mut neighbours = keys.iter().filter(|key| fixture.owner(key) == owner);
+
+    fill(&fixture, neighbours.next().unwrap(), &send_to(BROKEN, &payment())).await;
+
+    for key in neighbours.take(2) {
+        fixture.run("ann", send_to(key, &json!({"fails": "sold_out"}))).await.unwrap();
+    }
+
+    fixture.until("the alert", || fixture.has_alert("2 timers and sends are failing on this node")).await;
+    assert!(fixture.has_alert("keeps failing: the count is 0"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,6 +234,8 @@ async fn an_endless_loop_leaves_room_for_other_sends_and_an_operator_can_end_it(
 
     fixture.until("the loop has stopped", || fixture.has_alert("if that is an endless loop")).await;
     assert!(fixture.has_alert("key 'loop' is full"));
+    fixture.run("ann", send_to("cy", &json!({"label": "x".repeat(30_000)}))).await.unwrap();
+    fixture.ring.advance(SECOND).await;
     assert_send_arrives_at_once(&fixture, "ann", "bob").await;
 
     // The account, and half of the reserve.
@@ -224,6 +244,22 @@ async fn an_endless_loop_leaves_room_for_other_sends_and_an_operator_can_end_it(
 
     fixture.until("the alert ends", || !fixture.has_alert("key 'loop'")).await;
     assert!(fixture.account("loop").await.count > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_keys_of_an_endless_loop_do_not_all_refer_the_operator_to_each_other() {
+    for keys in [["x", "y"], ["k0", "k1"], ["left", "right"]] {
+        let fixture = ring_with_memory(4, SMALL_MEMORY_BYTES).await;
+        fixture
+            .run(keys[0], json!({"sleep_ms": 1, "label": "x".repeat(PADDING_BYTES), "repeats_at": keys}))
+            .await
+            .unwrap();
+        fixture.ring.advance(SECOND * 3).await;
+
+        let client = fixture.client();
+        let first = client.discard_sends(keys[0]).await;
+        assert!(first.is_ok() || client.discard_sends(keys[1]).await.is_ok(), "{first:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

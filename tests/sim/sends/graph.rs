@@ -77,7 +77,7 @@ impl Graph {
         self.conditions().arrivals.extend(route.probe);
 
         let work_time = self.conditions().work_times.get(turn.key()).copied();
-        tokio::time::sleep(work_time.unwrap_or(Duration::from_millis(1))).await;
+        tokio::time::sleep(work_time.unwrap_or(Duration::from_millis(20))).await;
 
         if self.conditions().failing == Some(turn.key()) {
             return Err(ServiceError::internal("on purpose"));

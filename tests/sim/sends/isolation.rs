@@ -68,7 +68,7 @@ fn draw_route(ring: &GraphRing, trouble: Trouble) -> Route {
         }
         Trouble::FailingKey if ring.rng.hits(0.5) => vec![level(&["t5"])],
         Trouble::FailingKey => vec![level(&["t4"]), level(&["t5"])],
-        Trouble::Cycles if ring.rng.hits(0.6) => vec![level(&[one]), level(&[other, other]), level(&[one])],
+        Trouble::Cycles if ring.rng.hits(0.5) => vec![level(&[one]), level(&[other, other]), level(&[one])],
         Trouble::Cycles => vec![level(&[one]), level(&[other]), level(&[one])],
         Trouble::FanOuts => vec![level(&[one]), level(&["t3", "t4"]), level(&["t5", "t5"])],
         Trouble::EndlessLoop if ring.rng.hits(0.5) => vec![level(&[one; 8]), level(&[other])],
@@ -95,15 +95,19 @@ async fn overload(ring: &GraphRing, trouble: Trouble) -> Infallible {
     }
 }
 
-/// Makes one unrelated send, and waits until it has arrived.
+/// Makes two unrelated sends, and waits until they have arrived.
 async fn probe(ring: &GraphRing, number: u64, padding_bytes: usize, delay_max: Duration) -> Verdict {
     let [from, to] = [(); 2].map(|()| ring.choose(&UNRELATED).unwrap());
     let padding = "x".repeat(padding_bytes);
-    let route = Route { levels: vec![level(&[to])], padding, probe: Some(number), ..Route::default() };
-    let body = serde_json::to_vec(&route).unwrap();
+    let route = Route { levels: vec![level(&[to])], padding, ..Route::default() };
 
-    let reply = ring.through_any_node(async |node| node.call(from, "start", body).once().await).await;
-    reply.unwrap().map_err(|error| format!("{IS_ACCEPTED}: {error}"))?;
+    // The second send meets a backlog.
+    for probe in [None, Some(number)] {
+        let body = serde_json::to_vec(&Route { probe, ..route.clone() }).unwrap();
+        let reply = ring.through_any_node(async |node| node.call(from, "start", body).once().await).await;
+
+        reply.unwrap().map_err(|error| format!("{IS_ACCEPTED}: {error}"))?;
+    }
 
     let deadline = ring.ring.elapsed() + delay_max;
     while !ring.workload.conditions().arrivals.contains(&number) {
@@ -177,7 +181,10 @@ async fn start_ring(seed: u64, trouble: Trouble) -> Result<GraphRing, String> {
     ring.settle().await?;
 
     let has_failing_key = trouble == Trouble::FailingKey || ring.rng.hits(0.5);
-    let work_times = TROUBLED.map(|key| (key, Duration::from_millis(30 + ring.rng.up_to(70))));
+
+    // The slower the keys of a cycle are, the more of their sends have yet to multiply when they become full.
+    let slowness = if trouble == Trouble::Cycles { 1 + ring.rng.up_to(7) } else { 1 };
+    let work_times = TROUBLED.map(|key| (key, Duration::from_millis((30 + ring.rng.up_to(70)) * slowness)));
 
     ring.workload.conditions().failing = has_failing_key.then_some("t5");
     ring.workload.conditions().work_times = work_times.into();

@@ -61,7 +61,7 @@ pub(super) fn keep_excluded<'a>(
     planned.extend(members.iter().filter(is_excluded).take(missing));
 }
 
-fn minimum_size(state: &MachineState) -> usize {
+pub(super) fn minimum_size(state: &MachineState) -> usize {
     match state.current_plan() {
         Some(plan) if state.is_replicating() && guard::holds(Guard::MajorityStays) => {
             Consistency::Quorum.replicas_needed(plan.config.factor().get())

@@ -67,7 +67,8 @@ pub(crate) fn set_failing_logs(state: &mut MachineState, nodes: BTreeSet<NodeNam
 /// The planned replicas that stay out of the set, because every wait for the disks would otherwise wait for theirs.
 /// Outside the set, they cannot take over with their outdated files. They remain learners, so they return at once.
 ///
-/// None stays out unless the others suffice for the consistency level, and have working logs.
+/// None stays out unless the others have working logs, and suffice for the consistency level. They must also be a
+/// majority, because an owner that was left alone would have no successor.
 fn spared_replicas(state: &MachineState, partition: PartitionId) -> BTreeSet<&NodeId> {
     let failing = &state.coordination.failing_logs;
     if failing.is_empty() || !guard::holds(Guard::FailingLogLeaves) {
@@ -80,6 +81,7 @@ fn spared_replicas(state: &MachineState, partition: PartitionId) -> BTreeSet<&No
 
     let is_working_member = |id: &&&NodeId| is_member(state, partition, id) && is_fit(state, partition, id);
     let needed = plan.config.consistency.replicas_needed(plan.config.factor().get());
+    let needed = needed.max(removal::minimum_size(state));
     let is_owner_failing = state.view.planned_owner(partition).is_none_or(|owner| failing.contains(owner));
 
     if is_owner_failing || others.iter().filter(is_working_member).count() < needed { BTreeSet::new() } else { spared }

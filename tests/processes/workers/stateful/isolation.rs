@@ -71,7 +71,7 @@ async fn an_operator_finds_the_full_key_and_discards_its_sends_in_one_run() {
 
     assert_eq!(ring.billing.run("state list --failing", 0).await, "broken");
     assert!(ring.billing.run("state get victim", 0).await.contains("room for its sends to key 'broken'"));
-    assert!(ring.billing.run("state skip victim --all-sends", 1).await.contains("only wait for key 'broken'"));
+    assert!(ring.billing.run("state skip victim --all-sends", 13).await.contains("only wait for key 'broken'"));
 
     let discarded = ring.billing.run("state skip broken --all-sends", 0).await;
     assert_eq!(discarded, format!("discarded {accepted} sends to 'broken' in ring 'billing'"));
@@ -102,6 +102,8 @@ async fn a_message_that_waits_for_a_full_key_is_no_failure_and_its_status_names_
     ring.billing.wait_for_line("stream status", "of key 'victim': it only waits: key 'broken' is full").await;
     assert_eq!(ring.billing.run("state list --failing", 0).await, "broken");
 
+    assert!(ring.billing.run("state skip victim", 10).await.contains("only waits for room to send to key 'broken'"));
+
     ring.billing.run("state set broken 0", 0).await;
     ring.wait_for_state("w1", "victim", json!(301)).await;
 
@@ -120,6 +122,24 @@ async fn seventy_slow_sends_delay_no_other_if_max_calls_allows_them() {
 
     assert_eq!(send(&ring, "w1", "ann", json!([add_to("bob", json!({ "by": 5 }))])).await.status, 200);
     ring.wait_for_state("w1", "bob", json!(5)).await;
+}
+
+#[tokio::test]
+async fn hanging_timers_and_sends_together_leave_a_quarter_of_the_worker_to_calls() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --max-calls 8 --call-timeout 10m"), SCRIPTED).await;
+
+    for number in 0..8 {
+        let slow_send = add_to(&format!("slow-{number}"), json!({ "by": 1, "sleep": 500 }));
+        let response = json!({ "state": "hanging timer", "timer": 0, "send": [slow_send] });
+
+        assert_eq!(ring.respond("w1", &format!("sleeper-{number}"), &response.to_string()).await.status, 200);
+    }
+
+    ring.billing.wait_for_line("alerts", "of the 6 running timers and sends").await;
+    assert_eq!(ring.add("w1", "bob", 5).await, 5);
+
+    let skipped = ring.billing.run("state skip slow-0 --all-sends --timeout 1s", 13).await;
+    assert!(skipped.contains("add a --timeout above") && !skipped.contains("Idempotency-Key"), "{skipped}");
 }
 
 #[cfg(target_os = "linux")]

@@ -13,7 +13,7 @@ use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
 use crate::common::release::Release;
-use crate::workers::fixture::{LIMIT, drain, get, settled, until};
+use crate::workers::fixture::{LIMIT, drain, get, settled, shows, until};
 use crate::workers::upgrade::{NODES, replace, wait_for_more};
 
 /// An inbox of 0.6 takes at most 3/8 of the quota. That is only a part of a backlog, so the rest stays outgoing.
@@ -32,6 +32,7 @@ tests_from!(
         each_send_and_timer_in_the_releases_data_directory_takes_effect_once,
         each_send_and_timer_in_the_releases_export_takes_effect_once,
         a_rolling_upgrade_and_rollback_loses_and_repeats_no_send_or_timer,
+        a_discard_at_the_releases_node_spares_the_sends_from_a_key,
     ]
 );
 
@@ -231,6 +232,20 @@ async fn each_send_and_timer_in_the_releases_export_takes_effect_once(release: R
 
     fixture.accept_pending().await;
     backlog.assert_takes_effect_once(&node).await;
+}
+
+async fn a_discard_at_the_releases_node_spares_the_sends_from_a_key(release: Release) {
+    let fixture = StatefulFixture::with_handler(respond).await;
+    let node = fixture.start(&release.program(), &format!("{QUOTA} --partitions 2 --lease 30s")).await;
+    let backlog = Backlog::create(&fixture, &node, 0).await;
+    shows(&node, &format!("/v1/state/{}", backlog.sender), "no room for more sends").await;
+
+    let refusal = fixture.billing.run(&format!("state skip {} --all-sends", backlog.sender), 13).await;
+    assert!(refusal.contains("upgrade all nodes"), "{refusal}");
+    backlog.assert_waiting(&node).await;
+
+    let discarded = fixture.billing.run(&format!("state skip {} --all-sends", backlog.target), 0).await;
+    assert!(discarded.contains("more may arrive"), "{discarded}");
 }
 
 /// Each payer sends to the next one, and sets a timer.

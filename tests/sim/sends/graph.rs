@@ -16,6 +16,8 @@ use crate::workers::faults::Fault;
 use crate::workers::{Storage, Workload};
 
 pub(super) const TROUBLED: [&str; 6] = ["t0", "t1", "t2", "t3", "t4", "t5"];
+/// These only start routes, and are fast.
+pub(super) const SOURCES: [&str; 2] = ["s0", "s1"];
 pub(super) const UNRELATED: [&str; 3] = ["u0", "u1", "u2"];
 pub(super) const MEMORY_BYTES: u64 = 4 << 20;
 const QUOTA_BYTES: u64 = 64 * 1024;

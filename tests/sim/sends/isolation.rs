@@ -11,7 +11,7 @@ use nats_ring::state::SimulatedBackup;
 use nats_ring::testing::{BusFaults, TestRing};
 
 use super::bank::Ledger;
-use super::graph::{Graph, MEMORY_BYTES, Route, TROUBLED, UNRELATED};
+use super::graph::{Graph, MEMORY_BYTES, Route, SOURCES, TROUBLED, UNRELATED};
 use super::{EXPORT_FINISHES, EXPORT_IS_EXACT, check_keys_at_rest};
 use crate::workers::faults::{self, Fault, LOSSLESS};
 use crate::workers::{LEASE, Storage, Verdict, WorkerRing, ensure, log};
@@ -87,7 +87,7 @@ fn draw_route(ring: &GraphRing, trouble: Trouble) -> Route {
 /// The outcomes do not matter. A caller that is held up keeps trying.
 async fn overload(ring: &GraphRing, trouble: Trouble) -> Infallible {
     loop {
-        let from = ring.choose(&TROUBLED).unwrap();
+        let from = ring.choose(&SOURCES).unwrap();
         let body = serde_json::to_vec(&draw_route(ring, trouble)).unwrap();
 
         ring.through_any_node(async |node| node.call(from, "start", body).timeout(LEASE / 2).await).await;
@@ -202,7 +202,7 @@ async fn inject_fault(ring: &GraphRing) -> Verdict {
 pub(super) async fn run(seed: u64) -> Verdict {
     let trouble = Trouble::of_seed(seed);
     let ring = start_ring(seed, trouble).await?;
-    let keys = [&TROUBLED[..], &UNRELATED].concat();
+    let keys = [&SOURCES[..], &TROUBLED, &UNRELATED].concat();
     let _log = std::env::var_os("SIM_LOG").map(|_| log::print_with(ring.ring.clock()));
 
     let checks = async {

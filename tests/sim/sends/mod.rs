@@ -45,7 +45,7 @@ const CAUGHT: [(Guard, u64, &str); 8] = [
     (Guard::ExportHolds, 1, EXPORT_FINISHES),
     (Guard::ImportPauses, 1, EXACTLY_ONCE),
     (Guard::ImportOnce, 0, EXACTLY_ONCE),
-    (Guard::ExportConfirms, 33, EXPORT_IS_EXACT),
+    (Guard::ExportConfirms, 144, EXPORT_IS_EXACT),
 ];
 
 /// The same for the seeds of `isolation`.

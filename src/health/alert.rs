@@ -185,7 +185,7 @@ impl AlertKind {
             }
             Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
             Self::ConsumerStalled => {
-                "fix the cause; if a message itself is at fault, use 'nats-ring stream skip' or --dead-letter"
+                "fix the cause; only if a message fails by its own fault, use 'nats-ring stream skip' or --dead-letter"
             }
             Self::StateQuota => "raise --state-quota on all nodes, or --memory if that is not set",
             Self::ConsumerMissed => {

@@ -118,7 +118,7 @@ fn describe_full_key(held: &HeldPartition, account: &MemoryAccount, key: &Arc<st
     let (_, next) = sends.next_for(key)?;
     let error = sends.due.attempts_of(key).and_then(|attempts| attempts.last_error.as_deref());
 
-    let holdup = sends.due.holdup_of(key).map(|holdup| holdup.full_key(key, &account.backlogs()));
+    let holdup = sends.due.holdup_of(key).map(|holdup| account.backlogs().awaited_key(key, holdup));
 
     let (is_at_fault, cause) = match (holdup, error) {
         (Some(Some(other)), _) => (false, format!("it only waits for key '{other:.128}', which is full too")),

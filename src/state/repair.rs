@@ -85,7 +85,7 @@ fn plan_discard(held: &HeldPartition, account: &MemoryAccount, key: &Arc<str>) -
     const LOGGED_SENDS_MAX: usize = 100;
 
     let sends = &held.data.sends;
-    if let Some(full_key) = sends.due.holdup_of(key).and_then(|holdup| holdup.full_key(key, &account.backlogs())) {
+    if let Some(full_key) = sends.due.holdup_of(key).and_then(|holdup| account.backlogs().awaited_key(key, holdup)) {
         let message = format!(
             "the sends to key '{key:.128}' are not failing, and only wait for key '{full_key:.128}', which is full; \
              look at that key with 'nats-ring state get'"

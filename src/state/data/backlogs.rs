@@ -12,6 +12,7 @@ use foldhash::fast::RandomState;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::holdup::Holdup;
 use super::send_limits::{SendDemand, SendRoom, Shortage, short_backlog_bytes};
 use super::sends::{BacklogChange, KeySend, SendUsage};
 use crate::types::{NodeName, SharedSort, Time};
@@ -127,6 +128,14 @@ impl Backlogs {
     /// Whether the turn of `key` may add its sends.
     pub(in crate::state) fn admit(&self, key: &str, demand: &SendDemand) -> Result<(), Shortage> {
         self.room().admit(demand, self.of(key), self.of(&demand.target))
+    }
+
+    /// The key that the work of `key` waits for, unless it waits for room in the whole ring. The shortage at the last
+    /// attempt may be out of date, and two keys would then appear to wait for each other.
+    pub(in crate::state) fn awaited_key<'a>(&self, key: &str, holdup: &'a Holdup) -> Option<&'a Arc<str>> {
+        let shortage = self.admit(key, &holdup.demand).err().unwrap_or(holdup.shortage);
+
+        (shortage == Shortage::FullTarget).then_some(&holdup.demand.target)
     }
 
     /// This node's part of the backlogs that are, or may soon be, those of full keys. The longest comes first.

@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use super::backlogs::Backlogs;
 use super::send_limits::{SendDemand, Shortage};
 use crate::types::Time;
 
@@ -12,7 +11,7 @@ use crate::types::Time;
 pub(in crate::state) struct Holdup {
     pub(in crate::state) demand: SendDemand,
     /// At the last attempt.
-    shortage: Shortage,
+    pub(super) shortage: Shortage,
     /// When the work was first held up.
     pub(in crate::state) since: Time,
     /// When it was last held up or resumed.
@@ -34,14 +33,6 @@ impl Holdup {
         self.changed_at = now;
 
         !std::mem::replace(&mut self.is_resumed, true)
-    }
-
-    /// The key that the work of `key` waits for, unless it waits for room in the whole ring. The shortage at the last
-    /// attempt may be out of date, and two keys would then appear to wait for each other.
-    pub(in crate::state) fn full_key(&self, key: &str, backlogs: &Backlogs) -> Option<&Arc<str>> {
-        let shortage = backlogs.admit(key, &self.demand).err().unwrap_or(self.shortage);
-
-        (shortage == Shortage::FullTarget).then_some(&self.demand.target)
     }
 
     pub(in crate::state) fn describe(&self) -> String {

@@ -32,7 +32,7 @@ struct FullKey {
     is_at_fault: bool,
 }
 
-/// What the owned partitions have shown so far.
+/// Collects the causes of delay from the owned partitions.
 pub(super) struct Congestion<'a> {
     account: &'a MemoryAccount,
     /// With their backlogs, longest first.

@@ -75,7 +75,7 @@ enum DeliveryError {
     Failed(String),
 }
 
-struct Probe {
+struct DeliveryProbe {
     outcome: Result<(), DeliveryError>,
     ended_at: Time,
 }
@@ -84,7 +84,7 @@ pub(super) struct Courier<'a> {
     executor: &'a TurnExecutor,
     budget: InFlightBudget,
     /// By their targets. All partitions of this node share them.
-    last_probes: Vec<Mutex<Option<Probe>>>,
+    last_probes: Vec<Mutex<Option<DeliveryProbe>>>,
 }
 
 impl<'a> Courier<'a> {
@@ -259,7 +259,7 @@ impl<'a> Courier<'a> {
         }
 
         let outcome = self.call(&SendBatch { source: grant.partition, source_bytes: 0, sends: Vec::new() }, key).await;
-        *last_probe = Some(Probe { outcome: outcome.clone(), ended_at: self.executor.store.clock.now() });
+        *last_probe = Some(DeliveryProbe { outcome: outcome.clone(), ended_at: self.executor.store.clock.now() });
 
         outcome
     }

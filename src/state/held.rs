@@ -48,12 +48,12 @@ impl Drop for ChangeSignal {
 
 /// The kinds of work that wait for room, because they have no caller to retry them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum WorkKind {
+pub(super) enum BackgroundKind {
     Due(DueKind),
     Message,
 }
 
-impl WorkKind {
+impl BackgroundKind {
     pub(super) const ALL: [Self; 3] = [Self::Due(DueKind::Timer), Self::Due(DueKind::Send), Self::Message];
 
     pub(super) fn name(self) -> &'static str {
@@ -196,29 +196,31 @@ impl HeldPartition {
         self.failed_messages.values_mut().for_each(|attempts| attempts.retry_at = time);
     }
 
-    pub(super) fn holdups(&self) -> impl Iterator<Item = (WorkKind, &Arc<str>, &Holdup)> {
-        let of_kind = |kind| self.data.due_index(kind).holdups().map(move |(key, it)| (WorkKind::Due(kind), key, it));
-        let messages = self.held_up_messages.iter().map(|(key, message)| (WorkKind::Message, key, &message.holdup));
+    pub(super) fn holdups(&self) -> impl Iterator<Item = (BackgroundKind, &Arc<str>, &Holdup)> {
+        let of_kind =
+            |kind| self.data.due_index(kind).holdups().map(move |(key, it)| (BackgroundKind::Due(kind), key, it));
+        let messages =
+            self.held_up_messages.iter().map(|(key, message)| (BackgroundKind::Message, key, &message.holdup));
 
         DueKind::ALL.into_iter().flat_map(of_kind).chain(messages)
     }
 
-    pub(super) fn holdup_of(&self, kind: WorkKind, key: &str) -> Option<&Holdup> {
+    pub(super) fn holdup_of(&self, kind: BackgroundKind, key: &str) -> Option<&Holdup> {
         match kind {
-            WorkKind::Due(kind) => self.data.due_index(kind).holdup_of(key),
-            WorkKind::Message => self.held_up_messages.get(key).map(|message| &message.holdup),
+            BackgroundKind::Due(kind) => self.data.due_index(kind).holdup_of(key),
+            BackgroundKind::Message => self.held_up_messages.get(key).map(|message| &message.holdup),
         }
     }
 
     /// Lets the key's work run again, if it is held up.
-    pub(super) fn resume(&mut self, kind: WorkKind, key: &Arc<str>, now: Time) {
+    pub(super) fn resume(&mut self, kind: BackgroundKind, key: &Arc<str>, now: Time) {
         match (kind, self.held_up_messages.get_mut(key)) {
-            (WorkKind::Due(kind), _) => self.data.due(kind).resume(key, now),
-            (WorkKind::Message, Some(message)) => {
+            (BackgroundKind::Due(kind), _) => self.data.due(kind).resume(key, now),
+            (BackgroundKind::Message, Some(message)) => {
                 message.holdup.resume(now);
                 message.resumed.cancel();
             }
-            (WorkKind::Message, None) => {}
+            (BackgroundKind::Message, None) => {}
         }
     }
 

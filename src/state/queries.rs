@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::data::due::DueKind;
 use super::executor::TurnExecutor;
 use super::full_reply::split_headers;
-use super::held::{HeldPartition, WorkKind};
+use super::held::{BackgroundKind, HeldPartition};
 use super::inspection::{self, ListRequest, UndeliveredRange, UndeliveredRequest};
 use super::report::{EventKind, KeyReport, WaitingWork, shortened};
 use super::store::StateStore;
@@ -84,10 +84,10 @@ pub(super) fn get(
 
     let waiting = [
         calls,
-        with_holdup(WorkKind::Due(DueKind::Timer), waiting_timer(&held, key, now)),
-        with_holdup(WorkKind::Message, messages),
+        with_holdup(BackgroundKind::Due(DueKind::Timer), waiting_timer(&held, key, now)),
+        with_holdup(BackgroundKind::Message, messages),
         waiting_publishes(&held, key, now),
-        with_holdup(WorkKind::Due(DueKind::Send), received_sends(&held, key, now)),
+        with_holdup(BackgroundKind::Due(DueKind::Send), received_sends(&held, key, now)),
         outgoing_sends(&held, key, now),
     ];
 

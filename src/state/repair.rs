@@ -13,7 +13,7 @@ use super::data::sends::KeySend;
 use super::durability;
 use super::executor::TurnExecutor;
 use super::handler::TurnOutput;
-use super::held::{HeldPartition, WorkKind};
+use super::held::{BackgroundKind, HeldPartition};
 use super::inspection;
 use super::operation::InternalOperation;
 use super::transition::{OwnerResult, TurnCommand, TurnStart};
@@ -53,7 +53,7 @@ impl TurnExecutor {
 
         if changes_state {
             self.handler.on_repair(&key);
-            WorkKind::ALL.into_iter().for_each(|kind| self.store.resume(grant.partition, kind, &key));
+            BackgroundKind::ALL.into_iter().for_each(|kind| self.store.resume(grant.partition, kind, &key));
 
             let mut held = self.store.slot(grant.partition).lock();
             DueKind::ALL.into_iter().for_each(|kind| held.data.due(kind).retry_now(&key, self.store.clock.now()));

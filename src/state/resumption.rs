@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::data::backlogs::Backlogs;
 use super::data::send_limits::{SendDemand, SendRoom};
-use super::held::WorkKind;
+use super::held::BackgroundKind;
 use super::store::StateStore;
 use crate::types::{PartitionId, SharedSort, Time};
 
@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Work that is held up.
 struct Waiter {
     partition: PartitionId,
-    kind: WorkKind,
+    kind: BackgroundKind,
     key: Arc<str>,
     demand: SendDemand,
     /// The earliest goes first.

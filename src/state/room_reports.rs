@@ -39,7 +39,8 @@ async fn publish(executor: &TurnExecutor, bus: &dyn Bus, subject: &str, node: &N
 
         // The replicas of a node that is out of the ring do not shrink, and must not hold up the others.
         let is_member = executor.ring().is_some_and(|ring| ring.may_serve());
-        let report = account.backlogs().take_report().filter(|_| is_member);
+        let own_report = account.backlogs().take_report();
+        let report = if is_member { own_report } else { None };
 
         let had_reported = std::mem::replace(&mut has_reported, report.is_some());
         if (has_reported || had_reported)

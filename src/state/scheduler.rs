@@ -244,7 +244,9 @@ impl DueScheduler<'_> {
         let retry_at =
             store.slot(partition).lock().data.due(self.kind).finish_attempt(&attempt, failure.as_deref(), now);
 
-        if let Some(error) = failure.filter(|_| retry_at.is_some()) {
+        if let Some(error) = failure
+            && retry_at.is_some()
+        {
             failures.fetch_add(1, Ordering::Relaxed);
 
             if let Some(suppressed) = warnings.pass(now) {

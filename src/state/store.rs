@@ -16,7 +16,7 @@ use super::data::due::{AttemptQueue, DueKind, Stall};
 use super::data::partition::PartitionState;
 use super::data::rows::{self, Row};
 use super::data::snapshot::SnapshotCursor;
-use super::held::{HeldPartition, WorkKind};
+use super::held::{BackgroundKind, HeldPartition};
 use super::transition::OpenTurn;
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::{Clock, PartitionCount, PartitionId, Time, Version};
@@ -166,11 +166,11 @@ impl StateStore {
     }
 
     /// Lets the key's work run again, if it is held up.
-    pub(super) fn resume(&self, partition: PartitionId, kind: WorkKind, key: &Arc<str>) {
+    pub(super) fn resume(&self, partition: PartitionId, kind: BackgroundKind, key: &Arc<str>) {
         let now = self.clock.now();
         self.slot(partition).lock().resume(kind, key, now);
 
-        if let WorkKind::Due(kind) = kind {
+        if let BackgroundKind::Due(kind) = kind {
             self.alarm(kind).bring_forward(now);
         }
     }

@@ -19,7 +19,7 @@ use super::data::rows::{MarkRow, MessageId};
 use super::data::sends::KeySend;
 use super::data::timers::Timer;
 use super::handler::{TurnEvent, TurnInput, TurnOutput};
-use super::held::{HeldPartition, HeldUpMessage, MessageTicket, WorkKind};
+use super::held::{BackgroundKind, HeldPartition, HeldUpMessage, MessageTicket};
 use super::turn::{TimerUpdate, TurnEffects};
 use super::validation::has_effect;
 use crate::rpc::Rejection;
@@ -202,11 +202,13 @@ impl HeldPartition {
         let key = Arc::clone(&turn.key);
 
         match (error, turn.work_kind()) {
-            (CommitError::NoQuota(_, bytes), Some(WorkKind::Due(_))) => _ = self.awaiting_quota.insert(key, *bytes),
+            (CommitError::NoQuota(_, bytes), Some(BackgroundKind::Due(_))) => {
+                _ = self.awaiting_quota.insert(key, *bytes)
+            }
             (CommitError::HeldUp(demand, shortage), Some(kind)) => {
                 let holdup = Holdup::new(demand.clone(), *shortage, self.earlier_holdup(turn), now);
 
-                if let WorkKind::Due(kind) = kind {
+                if let BackgroundKind::Due(kind) = kind {
                     self.data.due(kind).hold_up(&key, holdup);
                 } else if let TurnKind::Message(ticket, _) = turn.kind {
                     let resumed = CancellationToken::new();
@@ -220,12 +222,12 @@ impl HeldPartition {
 
 impl OpenTurn {
     /// `None` for a call.
-    pub(super) fn work_kind(&self) -> Option<WorkKind> {
+    pub(super) fn work_kind(&self) -> Option<BackgroundKind> {
         match self.kind {
             TurnKind::Write(_) | TurnKind::Read(..) => None,
-            TurnKind::Timer(_) => Some(WorkKind::Due(DueKind::Timer)),
-            TurnKind::Send(..) => Some(WorkKind::Due(DueKind::Send)),
-            TurnKind::Message(..) => Some(WorkKind::Message),
+            TurnKind::Timer(_) => Some(BackgroundKind::Due(DueKind::Timer)),
+            TurnKind::Send(..) => Some(BackgroundKind::Due(DueKind::Send)),
+            TurnKind::Message(..) => Some(BackgroundKind::Message),
         }
     }
 

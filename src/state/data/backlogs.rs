@@ -1,4 +1,4 @@
-//! What one node knows of the ring's waiting sends: its own, and the reports of the other nodes. Does no I/O.
+//! Tracks the ring's waiting sends, from this node's partitions and the other nodes' reports. Does no I/O.
 //!
 //! A node's *use* includes its replicas. Any member may come to hold any partition, and a follower cannot refuse a
 //! change, so the node with the least room decides. A key's backlog counts only what owners hold, so that the reports

@@ -2,8 +2,6 @@
 //!
 //! The turn's result is discarded and its key freed. The wait is no failure. Only the current owner knows of it.
 
-use std::sync::Arc;
-
 use super::send_limits::{SendDemand, Shortage};
 use crate::types::Time;
 

@@ -48,6 +48,24 @@ async fn sends_resume_without_the_node_and_it_returns_once_its_log_works() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sends_do_not_wait_for_a_stopped_node_if_another_can_take_its_reserved_replicas() {
+    let fixture = Fixture::with_data_dir(8);
+    fixture.configure(3, Consistency::Quorum).await;
+    fixture.start(&["a", "b", "c", "d"]).await;
+
+    fixture.ring.leave("d").await.unwrap();
+    assert_eq!(fixture.ring.node("b").status().places_kept.len(), 1);
+
+    fixture.ring.node("a").set_disk_full(true);
+    for key in spread_keys::<8>(&fixture) {
+        fixture.run(&key, send_to("bob", &json!({"add": 1}))).await.unwrap();
+    }
+
+    fixture.ring.advance(SECOND * 15).await;
+    assert_eq!(fixture.account("bob").await.count, 8);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_outdated_files_of_the_node_are_not_used_when_it_restarts_first() {
     let fixture = send_with_full_disk(3, Consistency::Quorum).await;
     fixture.ring.advance(SECOND * 15).await;

@@ -19,6 +19,9 @@ use crate::workers::{LEASE, Storage, Verdict, WorkerRing, ensure, log};
 /// The seeds that run by default: one of each kind of trouble.
 pub(super) const FEW: Range<u64> = 0..5;
 
+/// A disk became full while the replicas of a crashed node were reserved.
+pub(super) const REGRESSION_SEED: u64 = 881_752;
+
 pub(super) const IS_ACCEPTED: &str = "an unrelated send is accepted";
 const ARRIVES: &str = "an unrelated send arrives in time";
 pub(super) const RESUMES: &str = "sends resume within 30 s of a full disk";

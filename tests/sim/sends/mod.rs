@@ -245,6 +245,11 @@ fn sends_take_effect_promptly_beside_congested_keys() {
 }
 
 #[test]
+fn the_regression_seed_of_isolation_passes() {
+    assert_eq!(run_isolation_seed(isolation::REGRESSION_SEED), Ok(()));
+}
+
+#[test]
 fn each_guard_of_sends_has_a_seed_that_fails_without_it() {
     seeds::assert_guards_are_needed(&CAUGHT, run_bank_seed);
 }

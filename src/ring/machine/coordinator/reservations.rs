@@ -74,6 +74,11 @@ pub(super) fn track_absences(state: &mut MachineState) {
 pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Vec<PlanReservation> {
     let Some(plan) = state.current_plan() else { return Vec::new() };
 
+    // A member whose log fails can leave a set only after another node has filled the reserved place.
+    if live.iter().any(|member| state.coordination.failing_logs.contains(member.node)) {
+        return Vec::new();
+    }
+
     let mut reserved: BTreeMap<&NodeName, PlanReservation> = BTreeMap::new();
     for reservation in plan.kept.iter().filter(|reservation| !has_reservation_ended(state, reservation)) {
         reserved.insert(&reservation.id.node, reservation.clone());

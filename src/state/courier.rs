@@ -34,8 +34,9 @@ use crate::types::{AttemptRecord, Backoff, PartitionId, Time, Version};
 const DELIVERY_MAX_BYTES: usize = 256 * 1024;
 const IN_FLIGHT_MIN_BYTES: usize = 1024;
 const IN_FLIGHT_MAX_BYTES: usize = 2 * 1024 * 1024;
-/// The sends that are acknowledged within this time are deleted by one change.
-const DELETION_DELAY: Duration = Duration::from_millis(50);
+/// The sends that are acknowledged within this time are deleted by one change. Under load, a shorter time would add a
+/// replicated change for every few sends.
+const DELETION_DELAY: Duration = Duration::from_millis(250);
 const DELETIONS_PER_CHANGE_MAX: usize = 256;
 /// How soon sends are looked at again while their partition cannot serve.
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
@@ -146,7 +147,8 @@ impl<'a> Courier<'a> {
         }
     }
 
-    /// Returns whether to delete the acknowledged sends at once. They must not be the reason that a turn finds no room.
+    /// Returns whether to delete the acknowledged sends at once. They count twice until then, which must not be the
+    /// reason that a turn finds no room.
     fn record_success(&self, grant: &Grant, target: PartitionId) -> Result<bool, ServiceError> {
         let store = &self.executor.store;
         let mut held = store.owned(grant)?;
@@ -154,7 +156,13 @@ impl<'a> Courier<'a> {
         held.failed_deliveries.remove(&target);
         held.new_targets.insert(target);
 
-        Ok(held.data.sends.usage().outgoing_bytes > short_backlog_bytes(store.account.send_account_bytes()) / 2)
+        let short_bytes = short_backlog_bytes(store.account.send_account_bytes());
+        if held.data.sends.usage().outgoing_bytes > short_bytes / 2 {
+            return Ok(true);
+        }
+
+        let backlogs = store.account.backlogs();
+        Ok(held.data.sends.outgoing_to(target, None).any(|(_, send)| backlogs.of(&send.to) > short_bytes))
     }
 
     fn delete(&self, grant: &Grant, progress: &mut DeliveryProgress) -> Result<(), ServiceError> {

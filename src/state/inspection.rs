@@ -122,7 +122,10 @@ pub(super) struct UndeliveredRequest {
 pub(super) type UndeliveredRange = Option<(MessageId, MessageId)>;
 
 pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, ServiceError> {
-    postcard::to_stdvec(message).map(Bytes::from).map_err(ServiceError::internal)
+    const TYPICAL_MESSAGE_BYTES: usize = 128;
+
+    let buffer = Vec::with_capacity(TYPICAL_MESSAGE_BYTES);
+    postcard::to_io(message, buffer).map(Bytes::from).map_err(ServiceError::internal)
 }
 
 pub(super) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, ServiceError> {

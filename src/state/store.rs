@@ -397,3 +397,42 @@ impl StateStore {
         }
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, ManualClock};
+
+    const PARTITION: PartitionId = PartitionId::new(0);
+    const STATE_BYTES: usize = 100_000;
+
+    /// Freezes three versions of a partition, and returns which of them exports can still read after maintenance.
+    fn readable_versions(memory_bytes: u64) -> [bool; 3] {
+        let account = MemoryAccount::new(memory_bytes, memory_bytes / 2);
+        let store =
+            StateStore::new(PartitionCount::new(1).unwrap(), Arc::new(ManualClock::default()), account, 1 << 20);
+
+        let versions = [1, 2, 3].map(|number| {
+            let version = Version::first_of(Epoch::new(number));
+            let row = Row::State { key: "key".into(), state: Some("1".repeat(STATE_BYTES).into()) };
+
+            store.apply_encoded(PARTITION, &rows::encode(&[row]).unwrap(), version, Time::ZERO).unwrap();
+            store.slot(PARTITION).lock().frozen_at(version, Time::from_nanos(number)).unwrap();
+
+            version
+        });
+
+        // The current version can always be frozen again.
+        store.apply_encoded(PARTITION, &rows::encode(&[]).unwrap(), versions[2].next(), Time::ZERO).unwrap();
+        store.maintain();
+
+        versions.map(|version| store.slot(PARTITION).lock().frozen_at(version, Time::ZERO).is_some())
+    }
+
+    #[test]
+    fn only_the_last_used_frozen_copy_stays_when_the_copies_exceed_the_unused_memory() {
+        assert_eq!(readable_versions(STATE_BYTES as u64 * 10), [true, true, true]);
+        assert_eq!(readable_versions(STATE_BYTES as u64 * 4), [false, false, true]);
+    }
+}

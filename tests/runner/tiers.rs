@@ -53,6 +53,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::faults::",
     "processes::workers::stateful::isolation::resources::",
     "processes::workers::stateful::isolation::hanging_",
+    "processes::workers::stateful::isolation::crashes_",
     // These inject faults or wait for long timeouts. `make test` has the ordinary use of the same features.
     "embedded::hook_faults::",
     "embedded::store_conformance::cluster::",

@@ -228,6 +228,36 @@ async fn refused_deliveries_are_not_sent_again_until_their_target_accepts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_loads_more_sends_than_its_reserve_keeps_them_and_refuses_deliveries_until_it_has_room() {
+    const LARGE_SENDS: i64 = 5;
+
+    let fixture = Fixture::with_data_dir(1);
+    fixture.configure(1, Consistency::Eventual).await;
+    fixture.start(&["a"]).await;
+    break_key(&fixture, BROKEN).await;
+
+    for _ in 0..LARGE_SENDS {
+        fixture.run("ann", send_to(BROKEN, &json!({"add": 1, "label": "x".repeat(700_000)}))).await.unwrap();
+    }
+
+    // The hold keeps the next send at its sender until the restart.
+    fixture.ring.advance(SECOND * 3).await;
+    let hold = postcard::to_stdvec(&(7_u64, Duration::from_secs(20), None::<()>)).unwrap();
+    fixture.any_node().call("bob", "$hold", hold).await.unwrap();
+    fixture.run("ann", send_to("bob", &json!({"add": 1}))).await.unwrap();
+    fixture.ring.advance(SECOND * 3).await;
+
+    fixture.crash_all().await;
+    fixture.start_with(&["a"], |service| service.memory(SMALL_MEMORY_BYTES)).await;
+    fixture.ring.advance(SECOND * 10).await;
+    assert_eq!(fixture.account("bob").await.count, 0);
+
+    fixture.client().delete(BROKEN).await.unwrap();
+    fixture.ring.advance(SECOND * 5).await;
+    assert_eq!((fixture.account(BROKEN).await.count, fixture.account("bob").await.count), (LARGE_SENDS, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_endless_loop_leaves_room_for_other_sends_and_an_operator_can_end_it() {
     let fixture = ring_with_memory(1, SMALL_MEMORY_BYTES).await;
     fixture.run("loop", json!({"add": 1, "repeats_at": ["loop", "loop"]})).await.unwrap();

@@ -19,18 +19,18 @@ async fn send(ring: &StatefulRing, node: &str, from: &str, sends: Value) -> Answ
 }
 
 /// The worker adds the filler, so the call itself is small.
-async fn send_large(ring: &StatefulRing, from: &str, to: &str, bytes: usize) -> Answer {
+async fn send_large(ring: &StatefulRing, node: &str, from: &str, to: &str, bytes: usize) -> Answer {
     let response = json!({ "send": [add_to(to, json!({ "by": 1, "padding": "FILLER" }))] });
 
-    ring.call("w1", "respond", &json!({ "key": from, "text": response.to_string(), "filler": bytes })).await
+    ring.call(node, "respond", &json!({ "key": from, "text": response.to_string(), "filler": bytes })).await
 }
 
 /// Makes the key `broken` fail, and sends to it until it is full. Returns the number of its sends.
-async fn fill_broken_key(ring: &StatefulRing) -> usize {
-    ring.respond("w1", "broken", r#"{"state":"not a number"}"#).await;
+async fn fill_broken_key(ring: &StatefulRing, node: &str) -> usize {
+    ring.respond(node, "broken", r#"{"state":"not a number"}"#).await;
 
     for accepted in 0..100 {
-        let answer = send_large(ring, &format!("payer-{accepted}"), "broken", 300_000).await;
+        let answer = send_large(ring, node, &format!("payer-{accepted}"), "broken", 300_000).await;
 
         if answer.status != 200 {
             assert_error(&answer, "overloaded", "key 'broken' is full");
@@ -46,7 +46,7 @@ async fn fill_broken_key_for_good(ring: &StatefulRing) -> usize {
     let mut accepted = 0;
 
     loop {
-        let more = fill_broken_key(ring).await;
+        let more = fill_broken_key(ring, "w1").await;
         accepted += more;
 
         shows(ring.node("w1"), "/metrics", &format!("state_pending_sends {accepted}")).await;
@@ -142,6 +142,37 @@ async fn hanging_timers_and_sends_together_leave_a_quarter_of_the_worker_to_call
     assert!(skipped.contains("add a --timeout above") && !skipped.contains("Idempotency-Key"), "{skipped}");
 }
 
+#[tokio::test]
+async fn crashes_of_the_owners_of_a_full_key_lose_none_of_its_sends_and_stop_no_others() {
+    let flags = format!("{PATIENT} {SMALL} --consistency quorum");
+    let mut ring = StatefulRing::start(3, &flags, SCRIPTED).await;
+    let mut accepted = fill_broken_key(&ring, "w1").await;
+
+    for round in 1..=3 {
+        let owner = ring.owner("w1", "broken").await;
+        ring.cluster.take(&owner).kill9();
+        ring.settled().await;
+
+        let survivor = if owner == "w1" { "w2" } else { "w1" };
+        accepted += fill_broken_key(&ring, survivor).await;
+
+        for payer in 0..16 {
+            let answer =
+                send(&ring, survivor, &format!("payer-{payer}"), json!([add_to("bob", json!({ "by": 1 }))])).await;
+            assert_eq!(answer.status, 200, "{}", answer.text());
+        }
+
+        ring.wait_for_state(survivor, "bob", json!(round * 16)).await;
+        ring.spawn(&owner, &format!("--partitions 8 {flags}"), SCRIPTED);
+        ring.settled().await;
+    }
+
+    assert!(accepted <= 27, "the whole account is 27 sends, but {accepted} were accepted");
+
+    ring.billing.run("state set broken 0", 0).await;
+    ring.wait_for_state("w1", "broken", json!(accepted)).await;
+}
+
 #[cfg(target_os = "linux")]
 mod resources {
     use std::process::Command;
@@ -187,7 +218,8 @@ mod resources {
         ring.respond("w1", "broken", r#"{"state":"not a number"}"#).await;
 
         let ring = &ring;
-        let pay = |number| async move { send_large(ring, &format!("payer-{number}"), "broken", 700_000).await.status };
+        let pay =
+            |number| async move { send_large(ring, "w1", &format!("payer-{number}"), "broken", 700_000).await.status };
         let statuses: Vec<_> = stream::iter(0..400).map(pay).buffer_unordered(8).collect().await;
 
         let accepted = statuses.iter().filter(|status| **status == 200).count();

@@ -156,13 +156,13 @@ impl<'a> Courier<'a> {
         held.failed_deliveries.remove(&target);
         held.new_targets.insert(target);
 
-        let short_bytes = short_backlog_bytes(store.account.send_account_bytes());
-        if held.data.sends.usage().outgoing_bytes > short_bytes / 2 {
+        let max_bytes = short_backlog_bytes(store.account.send_account_bytes()) / 2;
+        if held.data.sends.usage().outgoing_bytes > max_bytes {
             return Ok(true);
         }
 
         let backlogs = store.account.backlogs();
-        Ok(held.data.sends.outgoing_to(target, None).any(|(_, send)| backlogs.of(&send.to) > short_bytes))
+        Ok(held.data.sends.outgoing_to(target, None).any(|(_, send)| backlogs.of(&send.to) > max_bytes))
     }
 
     fn delete(&self, grant: &Grant, progress: &mut DeliveryProgress) -> Result<(), ServiceError> {

@@ -277,6 +277,23 @@ async fn an_endless_loop_leaves_room_for_other_sends_and_an_operator_can_end_it(
 }
 
 #[tokio::test(start_paused = true)]
+async fn delivered_sends_do_not_make_a_healthy_key_full_while_a_loop_uses_up_the_account() {
+    let fixture = ring_with_memory(16, SMALL_MEMORY_BYTES).await;
+    fixture.run("loop", json!({"add": 1, "repeats_at": ["loop", "loop"]})).await.unwrap();
+    fixture.until("the loop has stopped", || fixture.has_alert("if that is an endless loop")).await;
+
+    let payers = spread_keys::<16>(&fixture);
+    let own_node = fixture.owner("bob");
+
+    for payer in payers.iter().filter(|payer| fixture.owner(payer) == own_node).cycle().take(100) {
+        fixture.run(payer, send_to("bob", &json!({"add": 1, "label": "x".repeat(500)}))).await.unwrap();
+        fixture.ring.advance(MILLISECOND * 5).await;
+    }
+
+    assert_eq!(fixture.account("bob").await.count, 100);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_keys_of_an_endless_loop_do_not_all_refer_the_operator_to_each_other() {
     for keys in [["x", "y"], ["k0", "k1"], ["left", "right"]] {
         let fixture = ring_with_memory(4, SMALL_MEMORY_BYTES).await;

@@ -158,7 +158,7 @@ fn end_admissions(state: &mut MachineState) -> bool {
             _ if is_abandoned(slot, admission) => true,
             // A handoff has its own deadline.
             PartitionPhase::Moving(_) => false,
-            _ => !is_busy(slot) || state.now >= admission.expires_at,
+            _ => !is_busy(state, slot) || state.now >= admission.expires_at,
         }
     };
 
@@ -188,11 +188,15 @@ fn is_abandoned(slot: &PartitionSlot, admission: &Admission) -> bool {
 }
 
 /// Whether the partition is being claimed or is getting replicas. Recovery after a takeover does not count, because it
-/// may be waiting for a silent survivor.
-fn is_busy(slot: &PartitionSlot) -> bool {
+/// may be waiting for a silent survivor. Nor does a learner that only waits for its log to work again.
+fn is_busy(state: &MachineState, slot: &PartitionSlot) -> bool {
+    let is_spared = |(id, caught_up): (&NodeId, bool)| caught_up && state.coordination.failing_logs.contains(&id.node);
+
     match slot.phase {
         PartitionPhase::Claiming(_) => true,
-        PartitionPhase::Serving { .. } => !slot.replication.learners.is_empty() || slot.replication.change.is_some(),
+        PartitionPhase::Serving { .. } => {
+            !slot.replication.learners().all(is_spared) || slot.replication.change.is_some()
+        }
         _ => false,
     }
 }

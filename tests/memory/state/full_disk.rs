@@ -1,6 +1,5 @@
 //! A node whose write-ahead log fails gives up its partitions and leaves the in-sync sets, if the ring can spare it.
 
-use nats_ring::PartitionId;
 use nats_ring::types::Consistency;
 use serde_json::json;
 
@@ -25,11 +24,8 @@ async fn send_with_full_disk(replicas: u8, consistency: Consistency) -> Fixture 
 
 fn count_in_sync(fixture: &Fixture, node: &str) -> usize {
     let status = fixture.ring.node("b").status();
-    let has_node = |partition: &PartitionId| {
-        status.partitions[partition.index()].replicas.iter().any(|name| name.as_str() == node)
-    };
 
-    (0..PARTITIONS).map(PartitionId::new).filter(has_node).count()
+    status.partitions.iter().filter(|partition| partition.replicas.iter().any(|name| name.as_str() == node)).count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,6 +59,26 @@ async fn sends_do_not_wait_for_a_stopped_node_if_another_can_take_its_reserved_r
 
     fixture.ring.advance(SECOND * 15).await;
     assert_eq!(fixture.account("bob").await.count, 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_node_that_waits_outside_many_sets_does_not_delay_the_replicas_of_a_new_node() {
+    let fixture = Fixture::with_data_dir(1024);
+    fixture.configure(3, Consistency::Quorum).await;
+    fixture.start(&THREE).await;
+    fixture.ring.node("a").set_disk_full(true);
+
+    // A failing log matters only once sends wait for it.
+    for key in spread_keys::<8>(&fixture) {
+        fixture.run(&key, send_to("bob", &json!({"add": 1}))).await.unwrap();
+    }
+
+    fixture.until("the node has left all sets", || count_in_sync(&fixture, "a") == 0).await;
+    fixture.service().start_in(&fixture.ring, "d").await.unwrap();
+    fixture.ring.advance(SECOND * 4).await;
+
+    let count = count_in_sync(&fixture, "d");
+    assert!(count >= 700, "its share is 768 replicas, but it has {count}");
 }
 
 #[tokio::test(start_paused = true)]

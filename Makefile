@@ -36,7 +36,7 @@ BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-watches sim-streams sim-memory sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-jobs sim-watches sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-release previous-all
 .PHONY: test-kubernetes
@@ -174,7 +174,7 @@ bench-workers: install clients ### benchmark stream consumers and the sidecar; O
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
-bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends isolation watches memory release' ROUNDS=5 BASELINE=<another target/release>
+bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends isolation jobs watches memory release' ROUNDS=5 BASELINE=<another target/release>
 	$(BUILD_BASELINES)
 	python3 -B benches/table/state_rates.py $(ONLY)
 
@@ -219,6 +219,9 @@ SEED_GROUPS = echo '$(or $(SEEDS),0..1000)' | \
 
 sim-sends: ### simulate sends between keys, with exports and imports; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_SEND_SEEDS={} $(TEST_CARGO) test --locked --test sim sends_take_effect -- --nocapture
+
+sim-jobs: ### simulate jobs, with exports and imports; SEEDS=0..1000
+	$(SEED_GROUPS) | xargs -I {} env SIM_JOB_SEEDS={} $(TEST_CARGO) test --locked --test sim every_job_ends -- --nocapture
 
 sim-watches: ### simulate watched reads; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_WATCH_SEEDS={} $(TEST_CARGO) test --locked --test sim watchers_see -- --nocapture
@@ -317,6 +320,7 @@ sim-short: ### run the simulation's seeds of `make checks`, which include every 
 	$(call sim_campaigns,6000000000..6000000030 7000000000..7000000010 8000000000..8000000010)
 	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 	$(MAKE) --no-print-directory sim-sends SEEDS=6..126
+	$(MAKE) --no-print-directory sim-jobs SEEDS=6..66
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
 	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	$(MAKE) --no-print-directory sim-streams SEEDS=1000010..1000040

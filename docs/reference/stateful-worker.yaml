@@ -39,6 +39,30 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Commit" }
 
+  /job/{operation}:
+    post:
+      operationId: job
+      summary: Run an attempt at a job, outside any turn
+      parameters:
+        - { name: operation, in: path, required: true, schema: { type: string } }
+      requestBody:
+        required: true
+        content: { application/json: { schema: { $ref: "#/components/schemas/JobRequest" } } }
+      responses:
+        "200":
+          description: An object with the result. A streamed response has any number of objects with a progress before it
+          content: { application/json: { schema: { $ref: "#/components/schemas/JobResponse" } } }
+
+  /result:
+    post:
+      operationId: result
+      summary: Handle the end of a job
+      requestBody:
+        required: true
+        content: { application/json: { schema: { $ref: "#/components/schemas/ResultTurn" } } }
+      responses:
+        "200": { $ref: "#/components/responses/Commit" }
+
   /message:
     post:
       operationId: message
@@ -75,6 +99,10 @@ components:
         operations: { type: [array, "null"], items: { type: string } }
         reads: { type: [array, "null"], items: { type: string }, description: "These change nothing, and can be watched" }
         internal: { type: [array, "null"], items: { type: string }, description: Only sends reach these }
+        jobs:
+          type: [object, "null"]
+          additionalProperties: { type: integer }
+          description: The operations of jobs, each with the number that this worker runs at once
         batch: { type: [integer, "null"], description: The largest batch of messages that the worker takes }
         nulls:
           type: string
@@ -100,6 +128,17 @@ components:
           type: object
           additionalProperties: { type: number, format: double }
           description: Seconds until each named timer fires
+        jobs:
+          type: object
+          additionalProperties: { $ref: "#/components/schemas/PendingJob" }
+          description: The key's jobs by name. Omitted if there is none
+
+    PendingJob:
+      type: object
+      required: [operation]
+      properties:
+        operation: { type: string }
+        progress: { description: "The latest progress of the job, only in a read" }
 
     CallTurn:
       allOf:
@@ -120,6 +159,38 @@ components:
         - type: object
           properties:
             name: { type: string, description: Omitted for the unnamed timer }
+
+    ResultTurn:
+      allOf:
+        - $ref: "#/components/schemas/Turn"
+        - type: object
+          required: [name, operation]
+          properties:
+            name: { type: string, description: The name of the job }
+            operation: { type: string }
+            body: { description: The body of the job }
+            body_base64: { type: string, description: "Replaces body, if that is not JSON" }
+            result: { description: Any JSON. Omitted if the job has ended with an error }
+            result_base64: { type: string, description: "Replaces result, if a Rust handler has returned other bytes" }
+            error: { type: string, description: Why the job has no result. It may still have had an effect }
+
+    JobRequest:
+      type: object
+      required: [key, name, id, attempt]
+      properties:
+        key: { type: string }
+        name: { type: string }
+        id: { type: string, description: The same in every attempt }
+        attempt: { type: integer, format: int64, description: One more than the number of failed attempts }
+        body: { description: "Any JSON, or null if the job has no body" }
+        body_base64: { type: string, description: "Replaces body, if that is not JSON" }
+
+    JobResponse:
+      type: object
+      additionalProperties: false
+      properties:
+        progress: { description: "Replaces the progress that reads see, with up to 64 KiB" }
+        result: { description: Is passed to /result }
 
     MessageTurn:
       allOf:
@@ -151,12 +222,29 @@ components:
           type: [object, "null"]
           additionalProperties: { type: [number, "null"], format: double }
           description: Sets timers by name, in seconds from now
+        jobs:
+          type: [object, "null"]
+          additionalProperties: { $ref: "#/components/schemas/NewJob" }
+          description: Starts jobs by name, and cancels any earlier ones of those names. Needs release 0.7
+          x-omitempty: true
+          x-jackson-json-include-policy: NON_NULL
         send: { type: [array, "null"], maxItems: 2048, items: { $ref: "#/components/schemas/Send" } }
         publish: { type: [array, "null"], items: { $ref: "#/components/schemas/Publish" } }
         clear:
           type: [array, "null"]
-          items: { type: string, pattern: "^(state$|timers?$|timer:)" }
-          description: 'What to delete: "state", "timer", "timers" or "timer:<name>"'
+          items: { type: string, pattern: "^(state$|timers?$|timer:|jobs$|job:)" }
+          description: 'What to delete: "state", "timer", "timers", "timer:<name>", "jobs" or "job:<name>"'
+
+    NewJob:
+      type: object
+      additionalProperties: false
+      required: [operation]
+      properties:
+        operation: { type: string }
+        body: { description: Any JSON }
+        body_base64: { type: [string, "null"], description: Bytes instead of body }
+        timeout: { type: [number, "null"], format: double, description: "Seconds for one attempt: 300, or up to 86,400" }
+        attempts: { type: [integer, "null"], description: "How many attempts may fail: 10, or up to a million" }
 
     Send:
       type: object

@@ -55,6 +55,40 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/job/{operation}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Run an attempt at a job, outside any turn */
+        post: operations["job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/result": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Handle the end of a job */
+        post: operations["result"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/message": {
         parameters: {
             query?: never;
@@ -99,6 +133,10 @@ export interface components {
             reads?: string[] | null;
             /** @description Only sends reach these */
             internal?: string[] | null;
+            /** @description The operations of jobs, each with the number that this worker runs at once */
+            jobs?: {
+                [key: string]: number;
+            } | null;
             /** @description The largest batch of messages that the worker takes */
             batch?: number | null;
             /**
@@ -131,6 +169,15 @@ export interface components {
             timers?: {
                 [key: string]: number;
             };
+            /** @description The key's jobs by name. Omitted if there is none */
+            jobs?: {
+                [key: string]: components["schemas"]["PendingJob"];
+            };
+        };
+        PendingJob: {
+            operation: string;
+            /** @description The latest progress of the job, only in a read */
+            progress?: unknown;
         };
         CallTurn: components["schemas"]["Turn"] & {
             /** @description Any JSON, or null if the body was empty */
@@ -147,6 +194,42 @@ export interface components {
         TimerTurn: components["schemas"]["Turn"] & {
             /** @description Omitted for the unnamed timer */
             name?: string;
+        };
+        ResultTurn: components["schemas"]["Turn"] & {
+            /** @description The name of the job */
+            name: string;
+            operation: string;
+            /** @description The body of the job */
+            body?: unknown;
+            /** @description Replaces body, if that is not JSON */
+            body_base64?: string;
+            /** @description Any JSON. Omitted if the job has ended with an error */
+            result?: unknown;
+            /** @description Replaces result, if a Rust handler has returned other bytes */
+            result_base64?: string;
+            /** @description Why the job has no result. It may still have had an effect */
+            error?: string;
+        };
+        JobRequest: {
+            key: string;
+            name: string;
+            /** @description The same in every attempt */
+            id: string;
+            /**
+             * Format: int64
+             * @description One more than the number of failed attempts
+             */
+            attempt: number;
+            /** @description Any JSON, or null if the job has no body */
+            body?: unknown;
+            /** @description Replaces body, if that is not JSON */
+            body_base64?: string;
+        };
+        JobResponse: {
+            /** @description Replaces the progress that reads see, with up to 64 KiB */
+            progress?: unknown;
+            /** @description Is passed to /result */
+            result?: unknown;
         };
         MessageTurn: components["schemas"]["Turn"] & {
             /** @description Any JSON, or null if the message was empty */
@@ -178,10 +261,28 @@ export interface components {
             timers?: {
                 [key: string]: number | null;
             } | null;
+            /** @description Starts jobs by name, and cancels any earlier ones of those names. Needs release 0.7 */
+            jobs?: {
+                [key: string]: components["schemas"]["NewJob"];
+            } | null;
             send?: components["schemas"]["Send"][] | null;
             publish?: components["schemas"]["Publish"][] | null;
-            /** @description What to delete: "state", "timer", "timers" or "timer:<name>" */
+            /** @description What to delete: "state", "timer", "timers", "timer:<name>", "jobs" or "job:<name>" */
             clear?: string[] | null;
+        };
+        NewJob: {
+            operation: string;
+            /** @description Any JSON */
+            body?: unknown;
+            /** @description Bytes instead of body */
+            body_base64?: string | null;
+            /**
+             * Format: double
+             * @description Seconds for one attempt: 300, or up to 86,400
+             */
+            timeout?: number | null;
+            /** @description How many attempts may fail: 10, or up to a million */
+            attempts?: number | null;
         };
         Send: {
             key: string;
@@ -275,6 +376,48 @@ export interface operations {
         requestBody: {
             content: {
                 "application/json": components["schemas"]["TimerTurn"];
+            };
+        };
+        responses: {
+            200: components["responses"]["Commit"];
+        };
+    };
+    job: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                operation: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JobRequest"];
+            };
+        };
+        responses: {
+            /** @description An object with the result. A streamed response has any number of objects with a progress before it */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobResponse"];
+                };
+            };
+        };
+    };
+    result: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ResultTurn"];
             };
         };
         responses: {

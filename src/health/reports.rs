@@ -10,6 +10,7 @@ use super::activity::NodeActivity;
 use super::alert::{ALERT_RETENTION, Alert};
 use super::consumer_report::ConsumerReport;
 use super::history::{ActivityHistory, RingSample};
+use super::job_counts::JobCounts;
 use super::meter::Usage;
 use crate::types::{NodeName, SharedSort, Time};
 
@@ -39,12 +40,17 @@ pub struct NodeLoad {
     /// The fraction of a cache's capacity that its entries take. `None` for other services and earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<f64>,
+    /// The jobs of a stateful node, by operation.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub jobs: BTreeMap<String, JobCounts>,
 }
 
 impl NodeLoad {
     pub(crate) fn new(node: NodeName, usage: Usage, degraded: Option<String>) -> Self {
         let Usage { cpu, memory } = usage;
-        Self { node, cpu, memory, utilisation: usage.utilisation(), degraded, consumer: None, cache: None }
+        let utilisation = usage.utilisation();
+
+        Self { node, cpu, memory, utilisation, degraded, consumer: None, cache: None, jobs: BTreeMap::new() }
     }
 }
 

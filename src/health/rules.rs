@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::alert::AlertKind;
 use super::consumer_report::ConsumerReport;
+use super::job_counts::JobCounts;
 use super::missing_nodes::{MemberNames, MissingNodes};
 use super::reports::NodeLoad;
 use crate::types::{CollectByInsertion, NodeName};
@@ -65,6 +66,8 @@ pub struct Vitals {
     pub(crate) quota_pressure: Option<String>,
     /// Why timers or outgoing messages of stateful workers are overdue.
     pub(crate) state_stall: Option<String>,
+    /// The jobs of stateful workers, by operation.
+    pub(crate) jobs: BTreeMap<String, JobCounts>,
     /// How long callers' request IDs last, if memory does not suffice for the promised time.
     pub(crate) request_id_shortage: Option<String>,
 }

@@ -32,6 +32,9 @@ enum MetricValue {
     },
     /// One gauge for each partition number.
     ByPartition(Vec<(u16, f64)>),
+    /// One gauge for each operation.
+    #[cfg(feature = "cli")]
+    ByOperation(Vec<(String, f64)>),
 }
 
 impl SampledMetric {
@@ -60,6 +63,12 @@ impl SampledMetric {
         Self { name, help, value: MetricValue::ByPartition(values) }
     }
 
+    /// A family of gauges with the label `operation`.
+    #[cfg(feature = "cli")]
+    pub(crate) const fn by_operation(name: &'static str, help: &'static str, values: Vec<(String, f64)>) -> Self {
+        Self { name, help, value: MetricValue::ByOperation(values) }
+    }
+
     pub(super) fn register(&self, target: &mut Registry) {
         let Self { name, help, value } = self;
         match value {
@@ -69,6 +78,15 @@ impl SampledMetric {
                 let family = Family::<[(&str, u16); 1], Gauge<f64, AtomicU64>>::default();
                 for (partition, value) in values {
                     family.get_or_create(&[("partition", *partition)]).set(*value);
+                }
+
+                target.register(*name, *help, family);
+            }
+            #[cfg(feature = "cli")]
+            MetricValue::ByOperation(values) => {
+                let family = Family::<[(&str, String); 1], Gauge<f64, AtomicU64>>::default();
+                for (operation, value) in values {
+                    family.get_or_create(&[("operation", operation.clone())]).set(*value);
                 }
 
                 target.register(*name, *help, family);

@@ -22,7 +22,7 @@ const TOKEN_HEADER: HeaderName = HeaderName::from_static("ring-token");
 pub(super) const KEY_HEADER: HeaderName = HeaderName::from_static("ring-key");
 /// Enough for any request, so that its header map never grows.
 const HEADERS_MAX: usize = 16;
-const OPERATIONS_MAX: usize = 64;
+pub(super) const OPERATIONS_MAX: usize = 64;
 /// The ring uses these as the second token of its own subjects.
 const RESERVED_OPERATIONS: [&str; 8] = ["alerts", "journal", "key", "node", "owner", "p", "ring", "stats"];
 const ERROR_MAX_CHARS: usize = 500;

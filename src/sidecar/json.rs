@@ -46,13 +46,18 @@ pub(super) fn push_message(json: &mut Vec<u8>, message: &StreamMessage) -> Resul
 }
 
 pub(super) fn push_body(json: &mut Vec<u8>, payload: &[u8]) -> Result<(), serde_json::Error> {
+    push_payload(json, "body", payload)
+}
+
+/// A payload that is not JSON goes into the field `<name>_base64`.
+pub(super) fn push_payload(json: &mut Vec<u8>, name: &str, payload: &[u8]) -> Result<(), serde_json::Error> {
     if payload.is_empty() {
-        return push_field(json, "body", &());
+        return push_field(json, name, &());
     }
 
     match serde_json::from_slice::<&RawValue>(without_byte_order_mark(payload)) {
-        Ok(body) => push_field(json, "body", body),
-        Err(_) => push_field(json, "body_base64", &BASE64.encode(payload)),
+        Ok(body) => push_field(json, name, body),
+        Err(_) => push_field(json, &[name, "_base64"].concat(), &BASE64.encode(payload)),
     }
 }
 

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -75,6 +76,25 @@ fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
+pub(super) fn incomplete_response(error: &dyn Error) -> ExchangeError {
+    let reason = format!("the worker's response is incomplete: {}", root_cause(error));
+
+    ExchangeError { reason, kind: ExchangeErrorKind::BadResponse }
+}
+
+async fn read_whole(response: Response<Incoming>, max_bytes: usize) -> Result<Response<Bytes>, ExchangeError> {
+    let (head, body) = response.into_parts();
+
+    match Limited::new(body, max_bytes).collect().await {
+        Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
+        Err(error) if error.is::<LengthLimitError>() => Err(ExchangeError {
+            reason: format!("the worker's response is over the limit of {max_bytes} bytes"),
+            kind: ExchangeErrorKind::TooLarge,
+        }),
+        Err(error) => Err(incomplete_response(&*error)),
+    }
+}
+
 /// Reads and writes a connection. Empty once that has ended.
 struct ConnectionDriver(Option<Box<http1::Connection<TokioIo<TcpStream>, Full<Bytes>>>>);
 
@@ -89,7 +109,7 @@ impl ConnectionDriver {
     }
 }
 
-struct WorkerConnection {
+pub(super) struct WorkerConnection {
     sender: http1::SendRequest<Full<Bytes>>,
     driver: ConnectionDriver,
     /// `None` until its first response.
@@ -122,6 +142,15 @@ impl WorkerConnection {
         request: Request<Full<Bytes>>,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, ExchangeError> {
+        self.exchange_with(request, |response| read_whole(response, max_bytes)).await
+    }
+
+    /// `read_body` gets the response as soon as its head has arrived. Dropping the future leaves the connection unusable.
+    pub(super) async fn exchange_with<T, F: Future<Output = Result<Response<T>, ExchangeError>>>(
+        &mut self,
+        request: Request<Full<Bytes>>,
+        read_body: impl FnOnce(Response<Incoming>) -> F,
+    ) -> Result<Response<T>, ExchangeError> {
         let if_broken = match self.idle_since {
             Some(_) => ExchangeErrorKind::BrokenAfterReuse,
             None => ExchangeErrorKind::BadResponse,
@@ -129,25 +158,12 @@ impl WorkerConnection {
 
         let response = self.sender.try_send_request(request);
         let mut read = pin!(async {
-            let (head, body) = response
-                .await
-                .map_err(|error| ExchangeError {
-                    reason: format!("no valid response from the worker: {}", root_cause(error.error())),
-                    kind: if error.message().is_some() { ExchangeErrorKind::NotSent } else { if_broken },
-                })?
-                .into_parts();
+            let response = response.await.map_err(|error| ExchangeError {
+                reason: format!("no valid response from the worker: {}", root_cause(error.error())),
+                kind: if error.message().is_some() { ExchangeErrorKind::NotSent } else { if_broken },
+            })?;
 
-            match Limited::new(body, max_bytes).collect().await {
-                Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-                Err(error) if error.is::<LengthLimitError>() => Err(ExchangeError {
-                    reason: format!("the worker's response is over the limit of {max_bytes} bytes"),
-                    kind: ExchangeErrorKind::TooLarge,
-                }),
-                Err(error) => Err(ExchangeError {
-                    reason: format!("the worker's response is incomplete: {}", root_cause(&*error)),
-                    kind: ExchangeErrorKind::BadResponse,
-                }),
-            }
+            read_body(response).await
         });
 
         let response = poll_fn(|context| {
@@ -223,14 +239,19 @@ impl ConnectionPool {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Also closes expired connections. That needs no timer, because health checks come here several times a second.
-    fn take_idle(&self) -> Option<WorkerConnection> {
+    /// This needs no timer, because health checks come here several times a second.
+    pub(super) fn close_expired(&self) {
         let mut idle = self.idle();
         let now = BootClock.now();
         while idle.front().and_then(|oldest| oldest.idle_since).is_some_and(|since| now.since(since) >= IDLE_TIMEOUT) {
             idle.pop_front();
         }
+    }
 
+    fn take_idle(&self) -> Option<WorkerConnection> {
+        self.close_expired();
+
+        let mut idle = self.idle();
         std::iter::from_fn(|| idle.pop_back()).find_map(|mut connection| connection.is_reusable().then_some(connection))
     }
 
@@ -280,7 +301,7 @@ impl ConnectionPool {
         response
     }
 
-    async fn connection(&self, reuse: Reuse) -> Result<WorkerConnection, ExchangeError> {
+    pub(super) async fn connection(&self, reuse: Reuse) -> Result<WorkerConnection, ExchangeError> {
         if reuse == Reuse::Allowed
             && let Some(connection) = self.take_idle()
         {
@@ -297,7 +318,7 @@ impl ConnectionPool {
     }
 
     /// After an exception, uvicorn closes the connection just after its 500, without saying so.
-    fn release(&self, mut connection: WorkerConnection, status: StatusCode) {
+    pub(super) fn release(&self, mut connection: WorkerConnection, status: StatusCode) {
         if !connection.driver.has_ended() && !status.is_server_error() {
             connection.idle_since = Some(BootClock.now());
             self.idle().push_back(connection);

@@ -9,9 +9,11 @@ use super::account::{MemoryAccount, default_quota_bytes};
 use super::consumption::open_stream;
 use super::courier::Courier;
 use super::data::due::DueKind;
+use super::data::job::check_job_operation;
 use super::durability::CommitRule;
 use super::executor::TurnExecutor;
 use super::handler::{RawHandler, StateHandler, TypedHandler};
+use super::jobs::runner::JobRunner;
 use super::publisher::{MessageSink, Publisher};
 use super::recent_turns::RecentTurns;
 use super::scheduler::{DueScheduler, SharedSlots};
@@ -50,9 +52,9 @@ pub(crate) struct StateSettings {
     pub(crate) publish: Vec<String>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) sync: bool,
-    /// For timers, and for sends.
+    /// For each of timers, sends and job results.
     pub(crate) background_concurrency: usize,
-    /// For both together.
+    /// For all of them together.
     pub(crate) shared_concurrency: usize,
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
@@ -129,6 +131,15 @@ impl<H: StateHandler> Stateful<H> {
         self
     }
 
+    /// Adds the operations of [jobs](super::NewJob), each with the number that this node runs at once. Further jobs
+    /// wait, as do those whose operation the key's owner lacks. The limit of one operation never delays another.
+    pub fn jobs(mut self, limits: impl IntoIterator<Item = (&'static str, usize)>) -> Self {
+        let limits = limits.into_iter().map(|(operation, limit)| (operation.to_owned(), limit));
+
+        Arc::make_mut(&mut self.handler.job_limits).extend(limits);
+        self
+    }
+
     /// The memory for state, sends and replication; 1 GiB by default. It sets the default [quota](Self::quota). Waiting
     /// sends may use an eighth of it, and have a reserve of the same size.
     pub fn memory(mut self, bytes: u64) -> Self {
@@ -136,7 +147,7 @@ impl<H: StateHandler> Stateful<H> {
         self
     }
 
-    /// The limit for each partition's keys, states, timers, unpublished messages and replies to callers' request IDs.
+    /// The limit for each partition's keys, states, timers, jobs, unpublished messages and replies to request IDs.
     /// A turn that would exceed it fails with `overloaded`; nothing is evicted. Waiting sends do not count.
     ///
     /// The default is half of the memory divided by the number of partitions, so that one node can hold all of them.
@@ -146,8 +157,8 @@ impl<H: StateHandler> Stateful<H> {
         self
     }
 
-    /// How many timers, and how many sends, the node runs at once; 64 by default, and at least 1. Raise it if their
-    /// handlers wait for other systems.
+    /// How many timers, how many sends and how many job results the node runs at once; 64 by default, and at least 1.
+    /// Raise it if their handlers are slow, or move the slow work to a [job](super::NewJob).
     pub fn background_concurrency(mut self, turns: usize) -> Self {
         self.settings.background_concurrency = turns.max(1);
         self
@@ -402,6 +413,10 @@ impl StateSettings {
             return invalid("operation", format!("'{operation}'"), "up to 64 letters, digits, '-' and '_'");
         }
 
+        if let Some(operation) = handler.job_limits().keys().find(|operation| check_job_operation(operation).is_err()) {
+            return invalid("job operation", format!("'{operation}'"), "up to 64 letters, digits, '-' and '_'");
+        }
+
         if self.sync && !has_data_dir {
             return invalid("sync", "without a data directory".to_owned(), "a directory for the log that it syncs");
         }
@@ -422,8 +437,9 @@ impl StateSettings {
 
         ring.spawn_background("state", async move {
             let executor = &service.executor;
-            let [timers, sends] =
+            let [timers, sends, results] =
                 DueKind::ALL.map(|kind| DueScheduler { executor, kind, concurrency, slots: &slots, timeout });
+            let jobs = JobRunner::new(Arc::clone(&service));
             let courier = Courier::new(executor);
             let publisher = Publisher::new(executor, &sink);
             let room_subject = subject::room(&executor.publish_rules.ring);
@@ -431,6 +447,8 @@ impl StateSettings {
             tokio::join!(
                 async { while run_catching_panic("timers", timers.run()).await {} },
                 async { while run_catching_panic("sends", sends.run()).await {} },
+                async { while run_catching_panic("job results", results.run()).await {} },
+                async { while run_catching_panic("jobs", jobs.run()).await {} },
                 async { while run_catching_panic("courier", courier.run()).await {} },
                 async { while run_catching_panic("publisher", publisher.run()).await {} },
                 async { while run_catching_panic("stream check", sink.monitor(&executor.store)).await {} },

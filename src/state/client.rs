@@ -75,8 +75,8 @@ impl StateClient {
         self.call(key, InternalOperation::Get, Bytes::new(), Resend::Read).await
     }
 
-    /// Like [`StateClient::get`], with the work that waits for the key, and its last turns. An owner of release 0.5 or
-    /// earlier reports neither.
+    /// Like [`StateClient::get`], with the key's jobs, the work that waits for it, and its last turns. An owner of
+    /// release 0.5 or earlier reports none of these.
     ///
     /// # Errors
     /// [`CallError`] if the key's owner cannot be reached.
@@ -137,7 +137,7 @@ impl StateClient {
         self.watches.subscribe(key, operation, body)
     }
 
-    /// Replaces or creates the key's state, and keeps its timers and messages. Runs in order with the key's turns.
+    /// Replaces or creates the key's state, and keeps its timers, jobs and messages. Runs in order with the key's turns.
     ///
     /// # Errors
     /// [`CallError`] as for any call, or if `json` is invalid, null or too large.
@@ -146,8 +146,8 @@ impl StateClient {
             .await
     }
 
-    /// Deletes the key's state and timers, and returns whether it had any. Its committed messages are still published,
-    /// and its waiting sends stay. Runs in order with the key's turns.
+    /// Deletes the key's state, cancels its timers and jobs, and returns whether it had any. Its committed messages are
+    /// still published, and its waiting sends stay. Runs in order with the key's turns.
     ///
     /// # Errors
     /// [`CallError`] as for any call.
@@ -167,7 +167,8 @@ impl StateClient {
     /// The key's state stays. Use it if no stream will ever accept that message, which holds back the later ones. If an
     /// attempt has timed out, or is in flight, a stream may have the message all the same.
     ///
-    /// Without such a message, this discards the next send to the key, provided that its turn has failed.
+    /// Without such a message, this discards the next send to the key, or else its next job result, provided that the
+    /// turn has failed.
     ///
     /// # Errors
     /// [`CallError`] as for any call.
@@ -175,15 +176,15 @@ impl StateClient {
         Ok(self.skip(key).await?.0)
     }
 
-    /// Like `skip_message`, with the description of a skipped send.
+    /// Like `skip_message`, with the description of a skipped send or result.
     pub(crate) async fn skip(&self, key: &str) -> Result<(bool, Option<String>), CallError> {
         let response = self.request(key, InternalOperation::Skip, Bytes::new(), Resend::Once(self.request_id)).await?;
 
         Ok(inspection::decode_extended(&response)?)
     }
 
-    /// Lists up to `limit` keys that start with `prefix` and have a state or a timer, in ascending order. To continue,
-    /// pass the last key as `after`. A key that exists throughout a listing appears exactly once.
+    /// Lists up to `limit` keys that start with `prefix` and have a state, a timer or a job, in ascending order. To
+    /// continue, pass the last key as `after`. A key that exists throughout a listing appears exactly once.
     ///
     /// # Errors
     /// [`CallError`] if `limit` is not 1 to 1,000, or the owner of any partition cannot be reached.
@@ -191,8 +192,9 @@ impl StateClient {
         self.list_by(InternalOperation::List, prefix, after, limit).await
     }
 
-    /// Like [`StateClient::list`], for the keys whose next timer, send, consumed or published message has failed
-    /// on their current owner. A key that only [waits](super::WaitingWork::waits_for) for another is not listed.
+    /// Like [`StateClient::list`], for the keys with a failing job, or whose next timer, send, job result, consumed or
+    /// published message has failed on their current owner. A key that only [waits](super::WaitingWork::waits_for) for
+    /// another is not listed.
     ///
     /// # Errors
     /// As [`StateClient::list`].

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::account::{MemoryAccount, generated_replies_max_bytes};
 use super::data::change::{FinishedTurn, PlannedChange};
+use super::data::job::JobRow;
 use super::data::rows::{self, Row};
 use super::data::send_limits::{SendDemand, Shortage};
 use super::data::sends::{KeySend, SendRow};
@@ -58,6 +59,8 @@ pub(super) struct Commit {
     pub(super) change: Option<ReplicatedChange>,
     pub(super) has_messages: bool,
     pub(super) has_sends: bool,
+    /// Whether a job has begun to wait for its first attempt.
+    pub(super) has_jobs: bool,
     /// The key and the size of its state, if the change has taken that past three quarters of the limit.
     pub(super) large_state: Option<(Arc<str>, usize)>,
 }
@@ -87,7 +90,7 @@ impl HeldPartition {
 
         let body = encode_change(&change.rows, limits.change_max_bytes)?;
         check_size("the key's state and timers", change.timed_key_bytes(), limits.change_max_bytes)?;
-        change.check_timers()?;
+        change.check_counts()?;
         admit_sends(&change, has_waited, limits.account)?;
 
         let quota_bytes = limits.account.quota_bytes();
@@ -120,6 +123,10 @@ impl HeldPartition {
                 Row::State { key, .. } | Row::Timer { key, .. } | Row::NamedTimer { key, .. } => {
                     self.wake_watchers_of(key)
                 }
+                Row::Job(row) => {
+                    commit.has_jobs |= matches!(row, JobRow::Stored { .. });
+                    self.wake_watchers_of(row.key());
+                }
                 _ => {}
             }
         }
@@ -140,7 +147,7 @@ fn admit_sends(change: &PlannedChange, has_waited: bool, account: &MemoryAccount
 
 pub(super) fn encode_change(change: &[Row], max_bytes: usize) -> Result<Bytes, ServiceError> {
     let body = rows::encode(change).map_err(ServiceError::internal)?;
-    check_size("the turn's state, reply, sends and messages", body.len(), max_bytes)?;
+    check_size("the turn's state, reply, jobs, sends and messages", body.len(), max_bytes)?;
 
     Ok(body)
 }

@@ -93,7 +93,7 @@ impl<'a> Congestion<'a> {
 
         Some(match self.failing {
             0 | 1 => description,
-            count => format!("{description}; {count} timers and sends are failing on this node"),
+            count => format!("{description}; {count} background turns are failing on this node"),
         })
     }
 
@@ -106,7 +106,7 @@ impl<'a> Congestion<'a> {
             if total > 1 { ", add nodes, or raise --max-calls" } else { ", or spread its work over more keys" };
 
         Some(format!(
-            "{overdue}; {count} of the {total} running timers and sends are {name}, as for key '{key:.64}'; make that \
+            "{overdue}; {count} of the {total} running background turns are {name}, as for key '{key:.64}'; make that \
              handler faster{remedy}"
         ))
     }
@@ -150,8 +150,9 @@ fn describe_overdue(held: &HeldPartition, kind: DueKind, now: Time) -> Option<St
 
 /// Timers often have a name of their own for each key, so they all count as one.
 fn name_of_turn(held: &HeldPartition, kind: DueKind, key: &Arc<str>) -> String {
-    match held.data.sends.next_for(key) {
-        Some((_, send)) if kind == DueKind::Send => format!("'{:.64}'", send.operation),
+    match (kind, held.data.sends.next_for(key)) {
+        (DueKind::Send, Some((_, send))) => format!("'{:.64}'", send.operation),
+        (DueKind::JobResult, _) => "job results".to_owned(),
         _ => "timers".to_owned(),
     }
 }

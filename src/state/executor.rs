@@ -16,6 +16,7 @@ use bytes::Bytes;
 use super::data::change::FinishedTurn;
 use super::data::due::DueKind;
 use super::data::ids::{self, PORTABLE_IDS};
+use super::data::job::{JobSpec, JobStatus, KeyJob};
 use super::data::sends::KeySend;
 use super::durability::{self, CommitRule};
 use super::full_reply::{CallerDetails, FullReply, bare_outcome};
@@ -32,7 +33,7 @@ use crate::node::{Ring, WeakRing};
 use crate::rpc::{Rejection, current_trace};
 use crate::service::{Form, Grant, Request, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{ErrorCode, RandomSource, RequestId, SENDS};
+use crate::types::{ErrorCode, JOBS, RandomSource, RequestId, SENDS};
 
 pub(super) struct TurnExecutor {
     pub(super) store: Arc<StateStore>,
@@ -177,6 +178,7 @@ impl TurnExecutor {
         result: Result<TurnOutput, ServiceError>,
     ) -> OwnerResult {
         let (outcome, mut change) = turn.decide(result, self.dedup_window)?;
+        self.identify_jobs(turn, &mut change)?;
         self.address(turn, &mut change)?;
 
         let version = self.store.commit_turn(grant, turn, change)?;
@@ -192,15 +194,45 @@ impl TurnExecutor {
     /// The ring, provided that all of its members can replicate sends and named timers. Must not be called under a
     /// partition's lock.
     pub(super) fn ring_with_sends(&self) -> Result<Ring, ServiceError> {
+        self.ring_with(SENDS, "sends and named timers need release 0.6")
+    }
+
+    /// The same for jobs.
+    pub(super) fn ring_with_jobs(&self) -> Result<Ring, ServiceError> {
+        self.ring_with(JOBS, "jobs need release 0.7")
+    }
+
+    fn ring_with(&self, label: &str, requirement: &str) -> Result<Ring, ServiceError> {
         let Some(ring) = self.ring() else {
             return Err(deferred(ServiceError::safe_to_retry("the node is starting or leaving")));
         };
 
-        let Some(node) = ring.member_without_label(SENDS) else { return Ok(ring) };
+        let Some(node) = ring.member_without_label(label) else { return Ok(ring) };
         Err(ServiceError::internal(format!(
-            "nothing was changed: sends and named timers need release 0.6 or later on all nodes; upgrade {node}, or \
-             run 'nats-ring forget {node}' if it will not return"
+            "nothing was changed: {requirement} or later on all nodes; upgrade {node}, or run 'nats-ring forget {node}' \
+             if it will not return"
         )))
+    }
+
+    /// Gives the jobs that the change starts their IDs and the turn's trace.
+    fn identify_jobs(&self, turn: &OpenTurn, change: &mut FinishedTurn) -> Result<(), ServiceError> {
+        let FinishedTurn { key, effects, jobs, .. } = change;
+        if effects.jobs.is_empty() {
+            return Ok(());
+        }
+
+        self.ring_with_jobs().map_err(|error| turn.excuse(error))?;
+        let cause = turn.repeatable_id().unwrap_or_else(|| RequestId::generate(&self.rng));
+
+        for (name, spec) in effects.jobs.drain(..) {
+            let id = ids::job_id(cause, &name, &spec.operation);
+            // A slice of a request would keep the whole receive buffer in memory.
+            let spec = JobSpec { body: Bytes::copy_from_slice(&spec.body), ..spec };
+
+            jobs.push((KeyJob { key: Arc::clone(key), name, id, spec, trace: current_trace() }, JobStatus::default()));
+        }
+
+        Ok(())
     }
 
     /// Gives the change's timers and sends the IDs and partitions that depend on the ring.

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::data::sends::KeySend;
 use super::full_reply::FullReply;
+use super::jobs::api::{JobAttempt, JobError, JobResult, PendingJob};
 use super::turn::{Turn, TurnEffects};
 use crate::consumer::StreamMessage;
 use crate::service::{CallerHeaders, Form, Request, ServiceError};
@@ -20,10 +21,11 @@ use crate::types::RequestId;
 
 /// Handles the events of keys whose state the ring keeps. See the [module's example](crate::state).
 ///
-/// For one key, the methods are called one at a time, in the order in which the events reach its owner. Different keys
-/// run concurrently. A method that takes longer than [`NodeBuilder::call_timeout`](crate::NodeBuilder::call_timeout) is
-/// cancelled. So is a call with a generated request ID that has waited for its key, when its caller's time runs out. If
-/// a method fails, panics or is cancelled, nothing changes.
+/// The methods that take a [`Turn`] are called one at a time for each key, in the order in which the events reach its
+/// owner. Different keys run concurrently. A turn that takes longer than
+/// [`NodeBuilder::call_timeout`](crate::NodeBuilder::call_timeout) is cancelled. So is a call with a generated request
+/// ID that has waited for its key, when its caller's time runs out. If a turn fails, panics or is cancelled, nothing
+/// changes.
 #[async_trait]
 pub trait StateHandler: Send + Sync + 'static {
     /// The state of one key. It is stored as JSON, which the previous and the next version of your program must be able
@@ -59,6 +61,28 @@ pub trait StateHandler: Send + Sync + 'static {
             "the ring consumes a stream, but the handler does not implement StateHandler::message",
         ))
     }
+
+    /// Runs an attempt at a [job](Turn::start_job), and returns its result. It holds no key, so it may take long and
+    /// call the ring. The future is dropped if the job times out or is cancelled, or if its key moves. After a move or
+    /// a crash, the next owner runs the job again.
+    ///
+    /// # Errors
+    /// The job is retried after 1 s, doubling up to a minute, until its [attempts](super::NewJob::attempts) are used
+    /// up. A panic and a timeout count as errors. Return a refusal, such as a declined card, as the result. The default
+    /// always fails.
+    async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError> {
+        let _ = job;
+        Err(JobError::new("the handler does not implement StateHandler::run_job"))
+    }
+
+    /// Handles the end of a job that was not cancelled. This commits exactly once for each job.
+    ///
+    /// # Errors
+    /// The turn is retried like a timer, and delays the key's other results. The default always fails.
+    async fn job_result(&self, turn: &mut Turn<Self::State>, result: JobResult) -> Result<(), ServiceError> {
+        let _ = (turn, result);
+        Err(ServiceError::internal("a job has ended, but the handler does not implement StateHandler::job_result"))
+    }
 }
 
 /// The cause of a turn.
@@ -70,6 +94,7 @@ pub(crate) enum TurnEvent {
     /// With the time that its attempt has left.
     Send(Arc<KeySend>, Duration),
     Message(Arc<StreamMessage>),
+    JobResult(JobResult),
 }
 
 pub(crate) struct TurnInput {
@@ -83,16 +108,18 @@ pub(crate) struct TurnInput {
     /// The time until the key's unnamed timer fires.
     pub(crate) timer: Option<Duration>,
     pub(crate) named_timers: BTreeMap<String, Duration>,
+    pub(crate) jobs: BTreeMap<String, PendingJob>,
     pub(crate) event: TurnEvent,
 }
 
 impl TurnInput {
-    /// The body of the call, send or message.
+    /// The body of the call, send, job or message.
     pub(crate) fn payload(&self) -> &[u8] {
         match &self.event {
             TurnEvent::Call(request, _) => &request.payload,
             TurnEvent::Message(message) => &message.payload,
             TurnEvent::Send(send, _) => &send.body,
+            TurnEvent::JobResult(result) => result.body(),
             TurnEvent::Timer(_) => &[],
         }
     }
@@ -130,10 +157,23 @@ impl From<ServiceError> for TurnError {
     }
 }
 
+/// The operations of jobs, each with the number that may run at once on this node.
+pub(crate) type JobLimits = BTreeMap<String, usize>;
+
 /// A handler whose states are JSON text.
 #[async_trait]
 pub(crate) trait RawHandler: Send + Sync + 'static {
     async fn run(&self, input: TurnInput) -> Result<TurnOutput, TurnError>;
+
+    /// Also enforces the job's timeout, which starts when the job reaches the handler.
+    async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError>;
+
+    fn job_limits(&self) -> Arc<JobLimits>;
+
+    /// False while jobs would not reach the handler.
+    fn takes_jobs(&self) -> bool {
+        true
+    }
 
     /// The operations for plain clients.
     fn operations(&self) -> Vec<&'static str>;
@@ -155,7 +195,7 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     /// Called when an operator has replaced or deleted the key's state.
     fn on_repair(&self, _key: &str) {}
 
-    /// How many timers, and how many sends, the handler can take at once for now.
+    /// How many timers, how many sends and how many job results the handler can take at once for now.
     fn background_concurrency(&self) -> usize {
         usize::MAX
     }
@@ -168,11 +208,12 @@ pub(super) struct TypedHandler<H> {
     pub(super) operations: Vec<&'static str>,
     pub(super) reads: Vec<&'static str>,
     pub(super) internal: Vec<&'static str>,
+    pub(super) job_limits: Arc<JobLimits>,
 }
 
 impl<H: StateHandler> TypedHandler<H> {
     pub(super) fn new(handler: H) -> Self {
-        Self { handler, operations: Vec::new(), reads: Vec::new(), internal: Vec::new() }
+        Self { handler, operations: Vec::new(), reads: Vec::new(), internal: Vec::new(), job_limits: Arc::default() }
     }
 
     async fn run_turn(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
@@ -188,6 +229,7 @@ impl<H: StateHandler> TypedHandler<H> {
             TurnEvent::Send(send, remaining) => {
                 self.handler.call(&mut turn, request_of(&send, remaining)).await.map(|_| Bytes::new())?
             }
+            TurnEvent::JobResult(result) => self.handler.job_result(&mut turn, result).await.map(|()| Bytes::new())?,
             TurnEvent::Timer(_) => self.handler.timer(&mut turn).await.map(|()| Bytes::new())?,
         };
 
@@ -212,6 +254,21 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
         let result = AssertUnwindSafe(self.run_turn(input)).catch_unwind().await;
 
         Ok(result.map_err(|_| ServiceError::internal("nothing was changed: the handler panicked"))??)
+    }
+
+    async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError> {
+        let limit = job.timeout();
+        let run = AssertUnwindSafe(async { self.handler.run_job(job).await }).catch_unwind();
+
+        match tokio::time::timeout(limit, run).await {
+            Ok(Ok(ended)) => ended,
+            Ok(Err(_)) => Err(JobError::new("the handler panicked")),
+            Err(_) => Err(JobError::new(format!("the job did not finish within its timeout of {limit:?}"))),
+        }
+    }
+
+    fn job_limits(&self) -> Arc<JobLimits> {
+        Arc::clone(&self.job_limits)
     }
 
     fn operations(&self) -> Vec<&'static str> {

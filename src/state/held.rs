@@ -54,12 +54,12 @@ pub(super) enum BackgroundKind {
 }
 
 impl BackgroundKind {
-    pub(super) const ALL: [Self; 3] = [Self::Due(DueKind::Timer), Self::Due(DueKind::Send), Self::Message];
+    pub(super) const ALL: [Self; 4] =
+        [Self::Due(DueKind::Timer), Self::Due(DueKind::Send), Self::Due(DueKind::JobResult), Self::Message];
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Due(DueKind::Timer) => "timer",
-            Self::Due(DueKind::Send) => "send",
+            Self::Due(kind) => kind.name(),
             Self::Message => "message",
         }
     }
@@ -121,7 +121,7 @@ impl HeldPartition {
         std::mem::replace(self, Self { data, recorded_sends, resets: resets + 1, ..Self::default() })
     }
 
-    /// Forgets this owner's attempts, and wakes its watchers.
+    /// Forgets this owner's attempts, interrupts its jobs, and wakes its watchers.
     pub(super) fn release(&mut self) {
         self.grant = None;
         self.failed_messages.clear();
@@ -130,6 +130,7 @@ impl HeldPartition {
         self.held_up_messages.clear();
         self.awaiting_quota.clear();
         self.attempts = CallAttempts::default();
+        self.data.jobs.release();
 
         DueKind::ALL.into_iter().for_each(|kind| self.data.due(kind).reset());
     }
@@ -174,7 +175,7 @@ impl HeldPartition {
     /// for.
     pub(super) fn check_takes_calls(&self) -> Result<(), ServiceError> {
         if self.data.is_importing() && !self.data.sends.marks().is_empty() {
-            let message = "the import of a file with sends has not finished; wait for it, or repeat it";
+            let message = "the import of a file with sends or jobs has not finished; wait for it, or repeat it";
             return Err(ServiceError::not_executed(ErrorCode::Unavailable, message));
         }
 
@@ -247,15 +248,15 @@ impl HeldPartition {
         })
     }
 
-    /// Names the key's next timer or send.
+    /// Names the key's next timer, send or job result.
     pub(super) fn describe_work(&self, kind: DueKind, key: &Arc<str>) -> Option<String> {
-        if kind == DueKind::Send {
-            return Some(self.data.sends.next_for(key)?.1.describe());
-        }
-
-        Some(match &self.data.entry(key).timers.earliest()?.name {
-            Some(name) => format!("the timer '{name:.64}' of key '{key:.64}'"),
-            None => format!("the timer of key '{key:.64}'"),
+        Some(match kind {
+            DueKind::Send => self.data.sends.next_for(key)?.1.describe(),
+            DueKind::JobResult => format!("the result of {}", self.data.jobs.next_result(key)?.job.describe()),
+            DueKind::Timer => match &self.data.entry(key).timers.earliest()?.name {
+                Some(name) => format!("the timer '{name:.64}' of key '{key:.64}'"),
+                None => format!("the timer of key '{key:.64}'"),
+            },
         })
     }
 
@@ -263,8 +264,8 @@ impl HeldPartition {
     pub(super) fn describe_stall(&self, now: Time) -> Option<Stall> {
         let data = &self.data;
 
-        if data.is_importing() && data.timer_count() + data.sends.len() > 0 {
-            let description = "timers and sends wait for an import to finish; if it was interrupted, repeat it";
+        if data.is_importing() && data.timer_count() + data.sends.len() + data.jobs.all().len() > 0 {
+            let description = "jobs, timers and sends wait for an import to finish; if it was interrupted, repeat it";
             return Some(Stall { due_at: Time::ZERO, description: description.to_owned() });
         }
 

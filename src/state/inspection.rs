@@ -2,6 +2,7 @@
 //! appended.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,7 +22,7 @@ const SUMMARY_OVERHEAD_BYTES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyState {
-    /// The state as JSON text. `None` if the key has only timers, sends or messages.
+    /// The state as JSON text. `None` if the key has only timers, jobs, sends or messages.
     pub state: Option<String>,
     /// The time until the key's unnamed timer fires, which is zero if it is overdue.
     pub timer: Option<Duration>,
@@ -142,6 +143,15 @@ pub(super) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned>(
     Ok((base, extension))
 }
 
+/// The `Option` that follows such an extension.
+pub(super) fn decode_second_extension<T: DeserializeOwned, E: DeserializeOwned, S: DeserializeOwned>(
+    message: &[u8],
+) -> Result<Option<S>, ServiceError> {
+    let (_, rest) = postcard::take_from_bytes::<T>(message).map_err(malformed)?;
+
+    if rest.is_empty() { Ok(None) } else { Ok(decode_extended::<Option<E>, S>(rest)?.1) }
+}
+
 pub(super) fn explain_unknown_command(error: CallError) -> CallError {
     match error {
         CallError::Service(error) if Rejection::of(&error).is_unknown_state_command() => {
@@ -160,11 +170,11 @@ fn time_to_timer(entry: &KeyEntry, now: Time) -> Option<Duration> {
     entry.timers.earliest().map(|timer| timer.due_at.since(now))
 }
 
-pub(super) fn get(partition: &PartitionState, key: &str, now: Time) -> Option<KeyState> {
+pub(super) fn get(partition: &PartitionState, key: &Arc<str>, now: Time) -> Option<KeyState> {
     let entry = partition.entry(key);
     let pending_messages = partition.messages_of(key).count() as u64;
 
-    if entry.is_empty() && pending_messages == 0 && partition.sends.keys().all(|other| **other != *key) {
+    if !partition.has_key(key) && pending_messages == 0 && partition.sends.keys().all(|other| other != key) {
         return None;
     }
 

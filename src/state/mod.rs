@@ -4,7 +4,8 @@
 //! A *turn* passes one key's state and one event, such as a call or a timer, to a [`StateHandler`]. The turns of a key
 //! run one at a time. A turn's new state, reply, timers, [sends](Turn::send) to other keys and outgoing messages commit
 //! together, on all in-sync replicas, before the caller gets the reply. The handler may run again for an event whose
-//! turn did not commit, so its effects outside the [`Turn`] must be idempotent.
+//! turn did not commit, so its effects outside the [`Turn`] must be idempotent. Slow work, such as a call to
+//! another system, belongs in a [job](NewJob), which holds no key.
 //!
 //! ```no_run
 //! use nats_ring::state::{StateHandler, Stateful, Turn};
@@ -47,7 +48,8 @@
 //! - The ring: `service` dispatches calls and each internal `operation`, and `stats` reports on them.
 //! - Output: `publisher` passes messages to the `subjects` that are allowed, through `streams`. `courier` passes sends
 //!   to their targets' partitions, in a `delivery`. Each has a `budget`.
-//! - The `scheduler` requests the turns of timers and sends, and `consumption` those of stream messages.
+//! - `jobs` run outside turns. The `scheduler` requests the turns of timers, sends and job results, and `consumption`
+//!   those of stream messages.
 //! - Memory: the `account` divides it, and `room_reports` tell the other nodes. A turn that finds no room for its sends
 //!   waits for `resumption`, and `congestion` explains why.
 //!
@@ -74,6 +76,7 @@ mod held;
 #[cfg(feature = "testing")]
 mod in_memory;
 mod inspection;
+mod jobs;
 mod operation;
 mod publisher;
 mod queries;
@@ -101,7 +104,8 @@ pub use client::StateClient;
 pub use data::replies::request_id;
 pub use handler::StateHandler;
 pub use inspection::{KeyPage, KeyState, KeySummary};
-pub use report::{EventKind, KeyReport, TurnSummary, WaitingWork};
+pub use jobs::api::{JobAttempt, JobError, JobResult, NewJob, PendingJob};
+pub use report::{EventKind, JobReport, JobStage, KeyReport, TurnSummary, WaitingWork};
 pub use turn::Turn;
 pub use watch::event::ReplyEvent;
 pub use watch::hub::ReplyStream;
@@ -112,12 +116,14 @@ pub(crate) use self::{
     backup::plan::{FileSummary, ImportPlan},
     backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus},
     builder::{DEDUP_WINDOWS, StateSettings},
-    data::frozen::{KeyItem, SendItem},
+    data::frozen::{JobItem, KeyItem, SendItem},
     data::imported::SourcePosition,
+    data::job::{DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobSpec, check_job_operation},
     data::rows::{MessageId, OutgoingMessage},
     data::timers::{NAMED_TIMERS_MAX, check_timer_name},
     full_reply::{FULL_REPLIES, FullReply, with_headers},
-    handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
+    handler::{JobLimits, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
+    jobs::api::JobErrorKind,
     operation::InternalOperation,
     service::{STATE_KIND, StateService},
     stats::StateStats,

@@ -69,6 +69,8 @@ operations! {
     Timer = "$timer", Write, Commit;
     /// Runs the turn of the key's oldest received send, if it has one.
     Send = "$send", Write, None;
+    /// Runs the turn of the key's first finished job, if it has one.
+    JobResult = "$result", Write, None;
     /// Takes the `MessageTicket` of a stream message that the owner's consumer has offered, and runs its turn. The
     /// consumer waits for the position that follows the message.
     Message = "$message", Write, None;
@@ -85,7 +87,7 @@ operations! {
     Get = "$get", UnqueuedRead, Commit;
     /// Takes a `ListRequest` for the partition of the call's key, and returns a `KeyPage`.
     List = "$list", UnqueuedRead, Commit;
-    /// Like `List`, for the keys with a failing timer, send or message.
+    /// Like `List`, for the keys with a failing timer, send, job or message.
     Failing = "$failing", UnqueuedRead, Commit;
     /// Takes an `UndeliveredRequest` for the partition of the call's key, and returns an `UndeliveredRange`.
     Undelivered = "$undelivered", UnqueuedRead, Commit;
@@ -94,18 +96,19 @@ operations! {
     Set = "$set", Write, Commit;
     /// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
     Delete = "$delete", Write, Commit;
-    /// Returns whether the key had a message that could not be published, or a failing send. The extension describes
-    /// that send.
+    /// Returns whether the key had a message that could not be published, or a failing send or job result. The
+    /// extension describes that send or result.
     Skip = "$skip", Write, Commit;
     /// Discards the sends that the key has received, and returns their number.
     Discard = "$discard", Write, Commit;
 
-    /// Takes a prefix. Returns the `StateCensus` of the key's partition, extended by its `details`.
+    /// Takes a prefix. Returns the `StateCensus` of the key's partition, extended by its `details` and by
+    /// `takes_jobs`.
     Census = "$census", Read, Commit;
     /// Takes a `HoldRequest`, and returns the partition's `SendMarks`.
     Hold = "$hold", Read, Commit;
-    /// Takes an `ExportRequest`, extended by whether the caller knows of sends and named timers. Returns an
-    /// `ExportResponse`, extended by `PageDetails`.
+    /// Takes an `ExportRequest`, extended by whether the caller knows of sends and named timers, and whether it
+    /// knows of jobs. Returns an `ExportResponse`, extended by `PageDetails`.
     Export = "$export", Read, Commit;
     /// Takes an `ImportStart`, extended by `ImportDetails`. The empty response is extended by whether the partition has
     /// that origin now.

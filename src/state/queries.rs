@@ -9,6 +9,7 @@ use super::executor::TurnExecutor;
 use super::full_reply::split_headers;
 use super::held::{BackgroundKind, HeldPartition};
 use super::inspection::{self, ListRequest, UndeliveredRange, UndeliveredRequest};
+use super::jobs::overview::JobOverview;
 use super::report::{EventKind, KeyReport, WaitingWork, shortened};
 use super::store::StateStore;
 use super::transition::{OwnerResult, UncommittedOutcome};
@@ -21,7 +22,13 @@ pub(super) fn list(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerRe
     let request: ListRequest = inspection::decode(payload)?;
     let held = store.owned(grant)?;
 
-    let entries = held.data.keys().range::<str, _>(request.range()).map(|(key, entry)| (&**key, entry.clone()));
+    // One more than the limit shows whether more follow.
+    let count = request.limit.max(1).saturating_add(1);
+    let mut keys = BTreeSet::new();
+    keys.extend(held.data.keys().range::<str, _>(request.range()).map(|(key, _)| &**key).take(count));
+    keys.extend(held.data.jobs.keys_from(request.range().0, count));
+
+    let entries = keys.into_iter().map(|key| (key, held.data.entry(key)));
     let page = request.page_of(entries, store.change_max_bytes, store.clock.now());
 
     Ok(UncommittedOutcome { outcome: inspection::encode(&page), version: held.data.version() })
@@ -40,8 +47,10 @@ pub(super) fn list_failing(
 
     let mut keys = BTreeSet::new();
     keys.extend(with_failing_message.iter().map(String::as_str));
-    keys.extend(held.data.timers.failing_keys());
-    keys.extend(held.data.sends.due.failing_keys());
+    keys.extend(DueKind::ALL.into_iter().flat_map(|kind| held.data.due_index(kind).failing_keys()));
+    keys.extend(
+        held.data.jobs.all().values().filter(|stored| stored.last_error.is_some()).map(|stored| &*stored.job.key),
+    );
     keys.extend(held.publish_failures().map(|(key, _)| key));
 
     let entries = keys.range::<str, _>(request.range()).map(|key| (*key, held.data.entry(key)));
@@ -75,6 +84,7 @@ pub(super) fn get(
     let backlog = consumer.and_then(|consumer| consumer.backlog_of(grant.partition, key));
     let messages = backlog.map(|backlog| waiting_messages(backlog, now));
     let turns = executor.recent_turns.of_key(key);
+    let limits = &executor.handler.job_limits();
 
     let held = executor.store.owned(grant)?;
     let with_holdup = |kind, work: Option<WaitingWork>| {
@@ -89,10 +99,12 @@ pub(super) fn get(
         waiting_publishes(&held, key, now),
         with_holdup(BackgroundKind::Due(DueKind::Send), received_sends(&held, key, now)),
         outgoing_sends(&held, key, now),
+        with_holdup(BackgroundKind::Due(DueKind::JobResult), waiting_results(&held, key, now)),
     ];
 
     let timers = held.data.entry(key).timers.named_delays(now);
-    let report = KeyReport { held: None, timers, waiting: waiting.into_iter().flatten().collect(), turns };
+    let jobs = JobOverview { held: &held, limits, quota_bytes: executor.store.quota_bytes(), now }.reports_of(key);
+    let report = KeyReport { held: None, timers, jobs, waiting: waiting.into_iter().flatten().collect(), turns };
     let report = serde_json::to_string(&report).map_err(ServiceError::internal)?;
     let outcome = inspection::encode(&(inspection::get(&held.data, key, now), Some(report)));
 
@@ -129,6 +141,18 @@ fn received_sends(held: &HeldPartition, key: &Arc<str>, now: Time) -> Option<Wai
     work.last_error = import_wait(held);
 
     Some(with_attempts(work, sends.due.attempts_of(key), now))
+}
+
+fn waiting_results(held: &HeldPartition, key: &Arc<str>, now: Time) -> Option<WaitingWork> {
+    let jobs = &held.data.jobs;
+    let first = jobs.next_result(key)?;
+    let count = jobs.of_key(key).filter(|stored| stored.outcome().is_some()).count();
+
+    let mut work = WaitingWork::new(EventKind::Result, count as u64);
+    work.name = Some(shortened(&first.job.name));
+    work.last_error = import_wait(held);
+
+    Some(with_attempts(work, jobs.results.attempts_of(key), now))
 }
 
 fn import_wait(held: &HeldPartition) -> Option<String> {

@@ -104,6 +104,7 @@ impl RecentTurns {
             TurnEvent::Send(send, _) => {
                 (EventKind::Send, Some(start_of(&send.operation)), Some(send.from.clone()), None)
             }
+            TurnEvent::JobResult(result) => (EventKind::Result, Some(result.job.name.clone()), None, None),
             TurnEvent::Message(message) => (EventKind::Message, None, None, Some(message.sequence)),
         };
 
@@ -189,6 +190,7 @@ mod tests {
                 state: None,
                 timer: None,
                 named_timers: [].into(),
+                jobs: [].into(),
                 event: TurnEvent::Timer(None),
             };
 

@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 use super::account::MemoryAccount;
 use super::backup::records;
 use super::data::due::DueKind;
+use super::data::job::KeyJob;
 use super::data::rows::MessageId;
 use super::data::sends::KeySend;
 use super::durability;
@@ -63,14 +64,15 @@ impl TurnExecutor {
     }
 }
 
-fn plan_deletion(held: &HeldPartition, key: &str, payload: &[u8]) -> Result<TurnOutput, ServiceError> {
+fn plan_deletion(held: &HeldPartition, key: &Arc<str>, payload: &[u8]) -> Result<TurnOutput, ServiceError> {
     let discards_messages: bool = inspection::decode(payload)?;
     let has_messages = discards_messages && held.data.messages_of(key).next().is_some();
-    let reply = inspection::encode(&(held.data.keys().contains_key(key) || has_messages))?;
+    let reply = inspection::encode(&(held.data.has_key(key) || has_messages))?;
 
     let effects = TurnEffects {
         state: Update::Clear,
         cancels_named_timers: true,
+        cancels_jobs: true,
         timers: vec![TimerUpdate::new(None, None)],
         discards_messages,
         ..TurnEffects::default()
@@ -104,13 +106,32 @@ fn plan_discard(held: &HeldPartition, account: &MemoryAccount, key: &Arc<str>) -
 
 /// Only work that has failed is discarded, because any other may be about to succeed.
 fn plan_skip(held: &HeldPartition, key: &Arc<str>) -> Result<TurnOutput, ServiceError> {
-    let skipped_message = message_to_skip(held, key);
-    let finished_send = if skipped_message.is_none() { send_to_skip(held, key) } else { None };
+    let mut effects = TurnEffects::default();
 
-    let description = finished_send.as_ref().map(|(_, send)| send.describe());
-    let reply = inspection::encode(&(skipped_message.is_some() || finished_send.is_some(), description))?;
+    let (was_skipped, description) = if let Some(id) = message_to_skip(held, key) {
+        effects.skipped_message = Some(id);
+        (true, None)
+    } else if let Some((position, send)) = send_to_skip(held, key) {
+        effects.finished_send = Some((position, Arc::clone(&send)));
+        (true, Some(send.describe()))
+    } else if let Some(job) = result_to_skip(held, key) {
+        effects.finished_job = Some(Arc::clone(&job.name));
+        (true, Some(format!("the result of {}", job.describe())))
+    } else {
+        (false, None)
+    };
 
-    Ok(TurnOutput { reply, effects: TurnEffects { skipped_message, finished_send, ..TurnEffects::default() } })
+    Ok(TurnOutput { reply: inspection::encode(&(was_skipped, description))?, effects })
+}
+
+fn result_to_skip<'a>(held: &'a HeldPartition, key: &Arc<str>) -> Option<&'a KeyJob> {
+    held.data.jobs.results.attempts_of(key)?.last_error.as_ref()?;
+
+    let stored = held.data.jobs.next_result(key)?;
+    let outcome = stored.outcome()?.as_deref().map(excerpt);
+    tracing::warn!(?key, job = ?stored.job.name, ?outcome, "skipping the result of a job at an operator's request");
+
+    Some(&stored.job)
 }
 
 fn message_to_skip(held: &HeldPartition, key: &str) -> Option<MessageId> {

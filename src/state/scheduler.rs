@@ -1,4 +1,4 @@
-//! Starts the turns of timers or of received sends in the partitions that this node owns, each with a call to its key.
+//! Starts the turns of one `DueKind` in the partitions that this node owns, each with a call to its key.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -63,11 +63,11 @@ impl AttemptSchedule {
     }
 }
 
-/// The attempts that the schedulers of timers and of sends may run together.
+/// The attempts that the schedulers of all kinds may run together.
 pub(super) struct SharedSlots {
     total: usize,
     /// By `DueKind`.
-    running: [AtomicUsize; 2],
+    running: [AtomicUsize; DueKind::ALL.len()],
 }
 
 impl SharedSlots {
@@ -205,8 +205,12 @@ impl DueScheduler<'_> {
                 && due.len() < room
                 && let Some(attempt) = held.data.due(self.kind).take_due(queue, now, postponed_until)
             {
-                let send = (self.kind == DueKind::Send).then(|| held.data.sends.next_for(&attempt.key)).flatten();
-                let trace = send.and_then(|(_, send)| send.trace.clone());
+                let key = &attempt.key;
+                let trace = match self.kind {
+                    DueKind::Timer => None,
+                    DueKind::Send => held.data.sends.next_for(key).and_then(|(_, send)| send.trace.clone()),
+                    DueKind::JobResult => held.data.jobs.next_result(key).and_then(|stored| stored.job.trace.clone()),
+                };
 
                 due.push(DueWork { partition, attempt, queue, trace });
             }
@@ -228,9 +232,10 @@ impl DueScheduler<'_> {
         let Some(ring) = self.executor.ring() else { return AttemptEnd { queue, retry_at: None } };
 
         let counters = &self.executor.counters;
-        let (operation, name, failures) = match self.kind {
-            DueKind::Timer => (InternalOperation::Timer, "timer", &counters.timer_failures),
-            DueKind::Send => (InternalOperation::Send, "send", &counters.send_failures),
+        let (operation, failures) = match self.kind {
+            DueKind::Timer => (InternalOperation::Timer, &counters.timer_failures),
+            DueKind::Send => (InternalOperation::Send, &counters.send_failures),
+            DueKind::JobResult => (InternalOperation::JobResult, &counters.job_result_failures),
         };
 
         let call = ring.call(attempt.key.as_bytes(), operation.name(), Bytes::new()).timeout(self.timeout);
@@ -250,7 +255,7 @@ impl DueScheduler<'_> {
             failures.fetch_add(1, Ordering::Relaxed);
 
             if let Some(suppressed) = warnings.pass(now) {
-                tracing::warn!(key = ?attempt.key, error, suppressed, "a {name} failed; it will be retried");
+                tracing::warn!(key = ?attempt.key, error, suppressed, "a {} failed; it will be retried", self.kind.name());
             }
         }
 

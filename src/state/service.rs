@@ -20,7 +20,7 @@ use super::executor::TurnExecutor;
 use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
 use super::operation::{InternalOperation, KeyAccess, OutcomeWait};
 use super::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
-use super::stats::StateStats;
+use super::stats::{OlderMembers, StateStats};
 use super::transition::{TurnOutcome, UncommittedOutcome};
 use super::{delivery, queries, watch};
 use crate::consumer::PartitionTasks;
@@ -30,7 +30,7 @@ use crate::service::{
     PlainHeaders, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{DedupInfo, NodeName, PartitionId, SENDS, Version};
+use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version};
 
 /// The kind of a stateful ring, which no other service may join.
 pub(crate) const STATE_KIND: &str = "state";
@@ -58,9 +58,11 @@ pub(crate) struct StateService {
 
 impl StateService {
     pub(crate) fn stats(&self) -> StateStats {
-        let older_member = self.executor.ring().and_then(|ring| ring.member_without_label(SENDS));
+        let TurnExecutor { store, counters, handler, .. } = &self.executor;
+        let member_without = |label| self.executor.ring().and_then(|ring| ring.member_without_label(label));
+        let older = OlderMembers { without_sends: member_without(SENDS), without_jobs: member_without(JOBS) };
 
-        let mut stats = StateStats::collect(&self.executor.store, &self.executor.counters, older_member.as_ref());
+        let mut stats = StateStats::collect(store, counters, &handler.job_limits(), &older);
         stats.watches = self.open_watches.load(Ordering::Relaxed);
 
         stats
@@ -106,6 +108,7 @@ impl StateService {
             None => executor.call(grant, request).await?,
             Some(Operation::Timer) => executor.due_work(DueKind::Timer, grant, &request).await?,
             Some(Operation::Send) => executor.due_work(DueKind::Send, grant, &request).await?,
+            Some(Operation::JobResult) => executor.due_work(DueKind::JobResult, grant, &request).await?,
             Some(Operation::Message) => executor.message(grant, &request).await?,
             Some(Operation::Deliver) => return delivery::accept(executor, grant, &request).await,
             Some(Operation::Read) => Box::pin(watch::owner::read(executor, grant, request)).await?,
@@ -121,7 +124,7 @@ impl StateService {
                 repair
                 @ (Operation::Set | Operation::Delete | Operation::Skip | Operation::Discard | Operation::Import),
             ) => Box::pin(executor.repair(repair, grant, &request)).await?,
-            Some(Operation::Census) => export::census(store, grant, payload, consumer.is_some())?,
+            Some(Operation::Census) => export::census(executor, grant, payload, consumer.is_some())?,
             Some(Operation::Hold) => export::hold(store, grant, payload)?,
             Some(Operation::Export) => export::page(store, grant, payload, consumer.is_some())?,
             Some(Operation::BeginImport) => import::begin(executor, grant, &request, consumer.is_some())?,
@@ -309,7 +312,7 @@ impl PlainHeaders for StateService {
 impl MembershipHooks for StateService {
     fn labels(&self) -> Vec<String> {
         let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)];
-        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS].map(str::to_owned));
+        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS, JOBS].map(str::to_owned));
         labels.extend(self.settings_label.clone());
 
         labels

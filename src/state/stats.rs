@@ -1,5 +1,6 @@
 //! The statistics of a stateful node, for metrics, alerts and the web UI.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -7,9 +8,11 @@ use serde::Serialize;
 
 use super::congestion::Congestion;
 use super::data::partition::PartitionState;
+use super::handler::JobLimits;
+use super::jobs::overview::JobOverview;
 use super::store::StateStore;
 use super::transition::TurnKind;
-use crate::health::Vitals;
+use crate::health::{JobCounts, Vitals};
 use crate::types::{NodeName, PartitionId, Time};
 
 /// A partition that uses this percentage of its quota raises an alert.
@@ -28,6 +31,32 @@ pub(super) struct Counters {
     pub(super) publish_failures: AtomicU64,
     pub(super) sends_handled: AtomicU64,
     pub(super) send_failures: AtomicU64,
+    pub(super) job_failures: AtomicU64,
+    pub(super) job_results: AtomicU64,
+    pub(super) job_result_failures: AtomicU64,
+}
+
+/// For each kind of row that older releases lack, a member that runs such a release.
+pub(super) struct OlderMembers {
+    pub(super) without_sends: Option<NodeName>,
+    pub(super) without_jobs: Option<NodeName>,
+}
+
+impl OlderMembers {
+    /// Describes a member that cannot replicate this data.
+    fn describe_rollback(&self, data: &PartitionState) -> Option<String> {
+        let (node, problem) = match self {
+            Self { without_sends: Some(node), .. } if data.needs_sends_label() => {
+                (node, "before 0.6, and cannot replicate sends or named timers")
+            }
+            Self { without_jobs: Some(node), .. } if !data.jobs.all().is_empty() => {
+                (node, "before 0.7, and cannot replicate jobs")
+            }
+            _ => return None,
+        };
+
+        Some(format!("{node} runs a release {problem}; upgrade or remove it, and stop no other node until then"))
+    }
 }
 
 impl Counters {
@@ -37,6 +66,7 @@ impl Counters {
             TurnKind::Write(_) | TurnKind::Read(..) => &self.calls,
             TurnKind::Timer(_) => &self.timers_fired,
             TurnKind::Send(..) => &self.sends_handled,
+            TurnKind::JobResult(_) => &self.job_results,
             TurnKind::Message(..) => return,
         };
 
@@ -75,6 +105,12 @@ pub(crate) struct StateStats {
     pub(crate) publish_failures: u64,
     pub(crate) sends_handled: u64,
     pub(crate) send_failures: u64,
+    /// By operation, including those that the handler lists.
+    pub(crate) jobs: BTreeMap<String, JobCounts>,
+    /// Failed attempts.
+    pub(crate) job_failures: u64,
+    pub(crate) job_results: u64,
+    pub(crate) job_result_failures: u64,
     #[serde(skip)]
     held_partitions: u64,
     #[serde(skip)]
@@ -84,8 +120,7 @@ pub(crate) struct StateStats {
 }
 
 impl StateStats {
-    /// `older_member` is one that does not understand sends.
-    pub(super) fn collect(store: &StateStore, counters: &Counters, older_member: Option<&NodeName>) -> Self {
+    pub(super) fn collect(store: &StateStore, counters: &Counters, limits: &JobLimits, older: &OlderMembers) -> Self {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut stats = Self {
             quota_bytes: store.quota_bytes(),
@@ -97,13 +132,18 @@ impl StateStats {
             publish_failures: read(&counters.publish_failures),
             sends_handled: read(&counters.sends_handled),
             send_failures: read(&counters.send_failures),
+            job_failures: read(&counters.job_failures),
+            job_results: read(&counters.job_results),
+            job_result_failures: read(&counters.job_result_failures),
             ..Self::default()
         };
+
+        stats.jobs.extend(limits.keys().map(|operation| (operation.clone(), JobCounts::default())));
 
         let now = store.clock.now();
         let mut stall = store.oldest_departed_stall();
         let mut congestion = Congestion::new(&store.account);
-        let mut needs_sends_label = false;
+        let mut rollback = None;
 
         for (partition, slot) in store.slots() {
             let held = slot.lock();
@@ -123,8 +163,12 @@ impl StateStats {
             stats.pending_messages += data.outbox().len() as u64;
             stats.replies += (data.replies.window(true).len() + data.replies.window(false).len()) as u64;
 
-            stall = stall.into_iter().chain(held.describe_stall(now)).min();
-            needs_sends_label |= data.needs_sends_label();
+            let jobs = JobOverview { held: &held, limits, quota_bytes: stats.quota_bytes, now };
+            jobs.count(&mut stats.jobs);
+
+            // Failing work comes first, because a failing result can be what fills the partition.
+            stall = stall.into_iter().chain(held.describe_stall(now).or_else(|| jobs.describe_stall())).min();
+            rollback = rollback.or_else(|| older.describe_rollback(data));
             congestion.observe(&held, now);
 
             let used_bytes = data.usage().total_bytes();
@@ -136,7 +180,6 @@ impl StateStats {
             stats.fullest_partition_bytes = stats.fullest_partition_bytes.max(used_bytes);
         }
 
-        let rollback = if needs_sends_label { older_member.map(describe_rollback) } else { None };
         let stall = congestion.describe(stall.map(|stall| stall.description));
 
         stats.stall = rollback.or(stall).or_else(|| store.stream_problem());
@@ -152,6 +195,7 @@ impl StateStats {
             unable_to_serve,
             quota_pressure: self.quota_pressure,
             state_stall: self.stall,
+            jobs: self.jobs,
             ..Vitals::default()
         }
     }
@@ -166,11 +210,4 @@ fn describe_pressure(partition: PartitionId, data: &PartitionState, quota_bytes:
 
     let consequence = if drops_replies { ", and drops replies after a minute" } else { "" };
     Some(format!("partition {partition} uses {}{consequence}; {}", usage.describe(quota_bytes), usage.remedy()))
-}
-
-fn describe_rollback(node: &NodeName) -> String {
-    format!(
-        "{node} runs a release before 0.6, and cannot replicate sends or named timers; upgrade or remove it, and \
-         stop no other node until then"
-    )
 }

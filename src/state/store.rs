@@ -21,7 +21,7 @@ use super::transition::OpenTurn;
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::{Clock, PartitionCount, PartitionId, Time, Version};
 
-/// Freeing more keys and sends than this would stall the caller for milliseconds.
+/// Freeing more keys, sends and jobs than this would stall the caller for milliseconds.
 const KEYS_FREED_INLINE_MAX: usize = 10_000;
 /// A node reports a stall for this long after the partition has left, which gives the next owner time to report it.
 const STALL_OVERLAP: Duration = Duration::from_secs(20);
@@ -86,7 +86,9 @@ pub(super) struct StateStore {
     /// A change must fit in one message.
     pub(super) change_max_bytes: usize,
     /// By `DueKind`.
-    alarms: [DueAlarm; 2],
+    alarms: [DueAlarm; DueKind::ALL.len()],
+    /// Notified when a job may be able to start.
+    pub(super) has_jobs: Notify,
     /// Notified when a turn is held up.
     pub(super) has_holdups: Notify,
     /// Why a stream that turns publish to is unfit for that.
@@ -109,6 +111,7 @@ impl StateStore {
             account,
             change_max_bytes,
             alarms: DueKind::ALL.map(|_| DueAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() }),
+            has_jobs: Notify::new(),
             has_holdups: Notify::new(),
             stream_problem: Mutex::default(),
             departed_stalls: Mutex::default(),
@@ -187,6 +190,7 @@ impl StateStore {
         self.account.is_report_due.notify_one();
         slot.has_messages.notify_one();
         slot.has_sends.notify_one();
+        self.has_jobs.notify_one();
         self.alarms.iter().for_each(|alarm| alarm.bring_forward(self.clock.now()));
     }
 
@@ -207,7 +211,7 @@ impl StateStore {
     pub(super) fn clear(&self, partition: PartitionId) {
         let dropped = self.reset(&mut self.slot(partition).lock(), PartitionState::default());
 
-        if dropped.data.keys().len() + dropped.data.sends.len() > KEYS_FREED_INLINE_MAX
+        if dropped.data.keys().len() + dropped.data.sends.len() + dropped.data.jobs.all().len() > KEYS_FREED_INLINE_MAX
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn_blocking(move || drop(dropped));
@@ -288,6 +292,10 @@ impl StateStore {
 
         if commit.has_sends {
             slot.has_sends.notify_one();
+        }
+
+        if commit.has_jobs {
+            self.has_jobs.notify_one();
         }
 
         if let Some((key, bytes)) = commit.large_state {

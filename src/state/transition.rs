@@ -3,6 +3,7 @@
 //! `start_turn` looks up the event only once the turn has its key, because an earlier turn may have cancelled or
 //! replaced it. `decide` makes a change of the handler's result, and `commit_turn` applies that.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +15,14 @@ use super::data::change::FinishedTurn;
 use super::data::due::DueKind;
 use super::data::holdup::Holdup;
 use super::data::ids;
+use super::data::job_table::StoredJob;
 use super::data::replies::CallIdentity;
 use super::data::rows::{MarkRow, MessageId};
 use super::data::sends::KeySend;
 use super::data::timers::Timer;
 use super::handler::{TurnEvent, TurnInput, TurnOutput};
 use super::held::{BackgroundKind, HeldPartition, HeldUpMessage, MessageTicket};
+use super::jobs::api::{JobResult, PendingJob};
 use super::turn::{TimerUpdate, TurnEffects};
 use super::validation::has_effect;
 use crate::rpc::Rejection;
@@ -71,6 +74,8 @@ pub(super) enum TurnKind {
     Timer(Option<Arc<str>>),
     Send(MessageId, Arc<KeySend>),
     Message(MessageTicket, MarkRow),
+    /// With the name of its job.
+    JobResult(Arc<str>),
 }
 
 /// A turn between its start and its commit.
@@ -130,6 +135,12 @@ impl HeldPartition {
 
                 (send.id, TurnKind::Send(position, Arc::clone(&send)), TurnEvent::Send(send, remaining))
             }
+            TurnCommand::Due(DueKind::JobResult, _) => {
+                let Some(result) = self.data.jobs.next_result(&key).and_then(result_of) else { return Ok(gone) };
+                let kind = TurnKind::JobResult(Arc::clone(&result.job.name));
+
+                (ids::result_turn_id(result.job.id), kind, TurnEvent::JobResult(result))
+            }
             TurnCommand::Message(ticket) => {
                 let message = self.offered_message(ticket)?;
                 let Some(mark) = self.mark_for(message) else { return Ok(gone) };
@@ -141,9 +152,28 @@ impl HeldPartition {
 
         let timer = entry.timers.unnamed_delay(now);
         let named_timers = entry.timers.named_delays(now);
-        let input = TurnInput { key: Arc::clone(&key), id, attempt: 0, state: entry.state, timer, named_timers, event };
+        let jobs = self.pending_jobs(&key, &kind);
+        let state = entry.state;
+        let input = TurnInput { key: Arc::clone(&key), id, attempt: 0, state, timer, named_timers, jobs, event };
 
         Ok(TurnStart::Run(OpenTurn { key, id, kind }, input))
+    }
+
+    /// Progress is not replicated, so only a turn that commits nothing may see it.
+    fn pending_jobs(&self, key: &Arc<str>, kind: &TurnKind) -> BTreeMap<String, PendingJob> {
+        let mut jobs = BTreeMap::new();
+
+        for StoredJob { job, progress, .. } in self.data.jobs.of_key(key) {
+            let progress = match kind {
+                TurnKind::JobResult(name) if *name == job.name => continue,
+                TurnKind::Read(..) => progress.clone(),
+                _ => None,
+            };
+
+            jobs.insert(job.name.to_string(), PendingJob { operation: Arc::clone(&job.spec.operation), progress });
+        }
+
+        jobs
     }
 
     /// Records that the turn is being passed to the handler. Returns the number of this attempt, from 1.
@@ -152,6 +182,7 @@ impl HeldPartition {
             TurnKind::Write(_) | TurnKind::Read(..) => self.attempts.start(turn.id),
             TurnKind::Timer(_) => self.data.timers.start_turn(&turn.key),
             TurnKind::Send(..) => self.data.sends.due.start_turn(&turn.key),
+            TurnKind::JobResult(_) => self.data.jobs.results.start_turn(&turn.key),
             TurnKind::Message(ticket, _) => ticket.attempt,
         }
     }
@@ -162,6 +193,7 @@ impl HeldPartition {
             TurnKind::Write(_) | TurnKind::Read(..) => self.attempts.undo(turn.id),
             TurnKind::Timer(_) => self.data.timers.undo_turn(&turn.key),
             TurnKind::Send(..) => self.data.sends.due.undo_turn(&turn.key),
+            TurnKind::JobResult(_) => self.data.jobs.results.undo_turn(&turn.key),
             TurnKind::Message(..) => {}
         }
     }
@@ -227,11 +259,12 @@ impl OpenTurn {
             TurnKind::Write(_) | TurnKind::Read(..) => None,
             TurnKind::Timer(_) => Some(BackgroundKind::Due(DueKind::Timer)),
             TurnKind::Send(..) => Some(BackgroundKind::Due(DueKind::Send)),
+            TurnKind::JobResult(_) => Some(BackgroundKind::Due(DueKind::JobResult)),
             TurnKind::Message(..) => Some(BackgroundKind::Message),
         }
     }
 
-    /// The turn's ID if a restore would repeat the turn. Its timers and sends then take their IDs from it.
+    /// The turn's ID if a restore would repeat the turn. Its timers, sends and jobs then take their IDs from it.
     pub(super) fn repeatable_id(&self) -> Option<RequestId> {
         self.work_kind().map(|_| self.id)
     }
@@ -281,7 +314,7 @@ impl OpenTurn {
             TurnKind::Read(operation, state, _) if has_effect(effects, state.as_deref()) => {
                 return Err(ServiceError::internal(format!(
                     "nothing was changed: '{operation}' is declared as a read, but tried to change the state or timer, \
-                     or to publish or send"
+                     or to publish or send, or to start or cancel a job"
                 )));
             }
             TurnKind::Read(..) => {}
@@ -296,6 +329,10 @@ impl OpenTurn {
                 ids::identify_by_content(self.id, &self.key, &mut effects.messages);
                 effects.finished_send = Some((*position, Arc::clone(send)));
             }
+            TurnKind::JobResult(name) => {
+                ids::identify_by_content(self.id, &self.key, &mut effects.messages);
+                effects.finished_job = Some(Arc::clone(name));
+            }
             TurnKind::Message(_, mark) => {
                 ids::identify_by_position(self.id, &mut effects.messages);
                 change.mark = Some(*mark);
@@ -304,6 +341,10 @@ impl OpenTurn {
 
         Ok((outcome, change))
     }
+}
+
+fn result_of(stored: &StoredJob) -> Option<JobResult> {
+    Some(JobResult { job: Arc::clone(&stored.job), outcome: stored.outcome()?.clone() })
 }
 
 /// Whether the error is the handler's decision on the call, as opposed to a failure that a retry might not meet.

@@ -8,9 +8,11 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::data::job::JobSpec;
 use super::data::rows::{MessageId, OutgoingMessage};
 use super::data::sends::KeySend;
 use super::handler::{TurnEvent, TurnInput};
+use super::jobs::api::{NewJob, PendingJob};
 use crate::service::ServiceError;
 use crate::types::RequestId;
 
@@ -66,11 +68,24 @@ pub(crate) struct TurnEffects {
     pub(crate) finished_send: Option<(MessageId, Arc<KeySend>)>,
     /// Drops the key's received sends. Only an operator does this.
     pub(crate) discards_sends: bool,
-    /// An import may fill the partition with one key's messages, as the exported ring may have.
+    /// The jobs that the turn starts, with their distinct names. Cancellations take effect before them.
+    pub(crate) jobs: Vec<(Arc<str>, JobSpec)>,
+    pub(crate) cancelled_jobs: Vec<Arc<str>>,
+    /// Cancels all jobs.
+    pub(crate) cancels_jobs: bool,
+    /// The job whose result the turn has handled, or that an operator skips.
+    pub(crate) finished_job: Option<Arc<str>>,
+    /// An import may fill the partition with one key's messages or jobs, as the exported ring may have.
     pub(crate) is_import: bool,
 }
 
-/// The state of one key during a call, timer, send or stream message.
+impl TurnEffects {
+    pub(super) fn cancels_any_job(&self) -> bool {
+        self.cancels_jobs || !self.cancelled_jobs.is_empty()
+    }
+}
+
+/// The state of one key during a call, timer, send, job result or stream message.
 ///
 /// The changes take effect together when the handler returns `Ok`, and not at all otherwise. See the
 /// [module's example](crate::state).
@@ -83,6 +98,7 @@ pub struct Turn<S> {
     is_state_changed: bool,
     timer: Option<Duration>,
     named_timers: BTreeMap<String, Duration>,
+    jobs: BTreeMap<String, PendingJob>,
     timer_name: Option<Arc<str>>,
     sender: Option<Arc<str>>,
     effects: TurnEffects,
@@ -91,17 +107,20 @@ pub struct Turn<S> {
 impl<S> Turn<S> {
     /// `state` is the decoded state of `input`.
     pub(super) fn begin(input: TurnInput, state: Option<S>) -> (Self, TurnEvent) {
-        let TurnInput { key, id, attempt, timer, named_timers, event, .. } = input;
+        let TurnInput { key, id, attempt, timer, named_timers, jobs, event, .. } = input;
         let (timer_name, sender) = match &event {
             TurnEvent::Timer(name) => (name.clone(), None),
             TurnEvent::Send(send, _) => (None, Some(Arc::clone(&send.from))),
-            TurnEvent::Call(..) | TurnEvent::Message(_) => (None, None),
+            TurnEvent::Call(..) | TurnEvent::Message(_) | TurnEvent::JobResult(_) => (None, None),
         };
 
         let effects = TurnEffects::default();
         let is_state_changed = false;
 
-        (Self { key, id, attempt, state, is_state_changed, timer, named_timers, timer_name, sender, effects }, event)
+        let turn =
+            Self { key, id, attempt, state, is_state_changed, timer, named_timers, jobs, timer_name, sender, effects };
+
+        (turn, event)
     }
 
     /// The key that the event is for.
@@ -140,7 +159,7 @@ impl<S> Turn<S> {
         self.state = Some(state);
     }
 
-    /// Deletes the state. Timers stay, unless they are [cancelled](Self::cancel_timer).
+    /// Deletes the state. Timers and jobs stay, unless they are [cancelled](Self::cancel_timer).
     pub fn delete(&mut self) {
         self.is_state_changed = true;
         self.state = None;
@@ -222,6 +241,42 @@ impl<S> Turn<S> {
     /// In the turn of a [send](Turn::send), the key that sent it.
     pub fn sender(&self) -> Option<&str> {
         self.sender.as_deref()
+    }
+
+    /// Runs [`StateHandler::run_job`](super::StateHandler::run_job) outside any turn, once this turn is committed and
+    /// synced to any logs. The job runs at least once, and ends in exactly one turn of
+    /// [`StateHandler::job_result`](super::StateHandler::job_result), unless it is cancelled. Starting a job cancels an
+    /// earlier one of the same name. See [`NewJob`] for an example.
+    ///
+    /// This turn fails unless the name has 1 to 128 bytes, the operation is [listed](super::Stateful::jobs), and the key
+    /// has at most 64 jobs.
+    pub fn start_job(&mut self, name: &str, NewJob(job): NewJob) {
+        self.jobs.insert(name.to_owned(), PendingJob { operation: Arc::clone(&job.operation), progress: None });
+
+        self.effects.jobs.retain(|(other, _)| **other != *name);
+        self.effects.jobs.push((name.into(), job));
+    }
+
+    /// Cancels the job of this name, if the key has one. Its result never arrives, even if it has finished. A running
+    /// attempt is dropped at its next `await`, which does not undo its work.
+    pub fn cancel_job(&mut self, name: &str) {
+        self.jobs.remove(name);
+
+        self.effects.jobs.retain(|(other, _)| **other != *name);
+        self.effects.cancelled_jobs.push(name.into());
+    }
+
+    /// Cancels all of the key's jobs.
+    pub fn cancel_jobs(&mut self) {
+        self.jobs.clear();
+
+        self.effects.jobs.clear();
+        self.effects.cancels_jobs = true;
+    }
+
+    /// The key's jobs by name, including this turn's changes. A job is not listed in the turn of its own result.
+    pub fn jobs(&self) -> &BTreeMap<String, PendingJob> {
+        &self.jobs
     }
 
     /// Publishes a message to a JetStream stream after the turn has committed. The messages of a key keep their order.

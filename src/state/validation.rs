@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::data::change::check_timer_count;
+use super::data::change::{check_job_count, check_timer_count};
+use super::data::job::JobSpec;
 use super::data::send_limits::SENDS_PER_TURN_MAX;
 use super::data::timers::{TIMER_DELAY_MAX, check_timer_name};
 use super::handler::{RawHandler, TurnEvent};
@@ -28,7 +29,7 @@ pub(super) fn check_event(event: &TurnEvent, handler: &dyn RawHandler) -> Result
     match event {
         TurnEvent::Call(request, _) => handler.check_operation(&request.operation),
         TurnEvent::Send(send, _) => check_send_operation(&send.operation, handler).map_err(ServiceError::internal),
-        TurnEvent::Timer(_) | TurnEvent::Message(_) => Ok(()),
+        TurnEvent::Timer(_) | TurnEvent::Message(_) | TurnEvent::JobResult(_) => Ok(()),
     }
 }
 
@@ -53,8 +54,24 @@ pub(super) fn check_effects(
         return Err(invalid("the timer is more than ten years from now".to_owned()));
     }
 
+    check_job_count(effects.jobs.len())?;
+    effects.jobs.iter().try_for_each(|(name, job)| check_job(name, job, handler)).map_err(invalid)?;
+
     effects.sends.iter().try_for_each(|send| check_send(send, handler)).map_err(invalid)?;
     effects.messages.iter().try_for_each(|message| publish_rules.check(message)).map_err(invalid)
+}
+
+fn check_job(name: &str, job: &JobSpec, handler: &dyn RawHandler) -> Result<(), String> {
+    job.check(name)?;
+
+    let operation = &*job.operation;
+    if handler.job_limits().contains_key(operation) {
+        return Ok(());
+    }
+
+    Err(format!(
+        r#"cannot start the job '{name:.64}': the worker does not list '{operation}' under "jobs", as in {{"{operation}": 10}}"#
+    ))
 }
 
 fn check_send(RequestedSend { key, operation, .. }: &RequestedSend, handler: &dyn RawHandler) -> Result<(), String> {
@@ -92,5 +109,7 @@ pub(super) fn has_effect(effects: &TurnEffects, state: Option<&str>) -> bool {
     };
 
     let changes_timers = effects.cancels_named_timers || !effects.timers.is_empty();
-    changes_state || changes_timers || !effects.messages.is_empty() || !effects.sends.is_empty()
+    let changes_jobs = effects.cancels_any_job() || !effects.jobs.is_empty();
+
+    changes_state || changes_timers || changes_jobs || !effects.messages.is_empty() || !effects.sends.is_empty()
 }

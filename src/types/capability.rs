@@ -4,6 +4,8 @@
 
 /// The label of a stateful node that understands the rows of sends and of named timers.
 pub(crate) const SENDS: &str = "sends";
+/// The same for the rows of jobs.
+pub(crate) const JOBS: &str = "jobs";
 
 /// A feature that some releases lack. Add a variant for each new feature that an older member would mishandle.
 #[doc(hidden)]

@@ -436,6 +436,22 @@ guards! {
     ///
     /// Without it: a repeated import repeats the sends.
     ImportOnce = "import-once",
+    /// A job starts only once its turn would survive a power failure (`state::jobs::attempt`).
+    ///
+    /// Without it: a job runs although its turn is lost.
+    JobAfterSync = "job-after-sync",
+    /// Only the attempt that a job's row still has as running can store an outcome (`state::jobs::attempt`).
+    ///
+    /// Without it: a job gets the result of the job that it has replaced.
+    OutcomeOfCurrentAttempt = "outcome-of-current-attempt",
+    /// The turn of a job's result removes the job in the same change (`state::data::change`).
+    ///
+    /// Without it: a result arrives more than once.
+    ResultEndsJob = "result-ends-job",
+    /// Cancelling a job also removes it if it has finished (`state::data::change`).
+    ///
+    /// Without it: a result arrives after its job was cancelled.
+    CancelDropsResult = "cancel-drops-result",
     /// The reply of a watched read waits until the state that it has seen is committed (`state::service`).
     ///
     /// Without it: a watcher sees a change that is lost with its owner.

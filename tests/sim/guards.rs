@@ -37,6 +37,8 @@ enum Shown {
     ByState,
     /// A seed of the simulation of sends: see its `CAUGHT`.
     BySends,
+    /// A seed of the simulation of jobs: see its `CAUGHT`.
+    ByJobs,
     /// A seed of the simulation of watches.
     ByWatches,
     /// A seed of the stream consumers' simulation: see its `CAUGHT`.
@@ -47,7 +49,7 @@ enum Shown {
     ByTest,
 }
 
-use Shown::{By, ByCopies, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, ByWatches, With};
+use Shown::{By, ByCopies, ByJobs, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, ByWatches, With};
 
 /// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
@@ -57,6 +59,7 @@ const COPIES: &str = include_str!("../../src/replica/tests/guards.rs");
 const STATE: &str = concat!(include_str!("state/mod.rs"), include_str!("state/restore.rs"));
 /// Source of the guard tests of sends.
 const SENDS: &str = include_str!("sends/mod.rs");
+const JOBS: &str = include_str!("jobs/mod.rs");
 const WATCHES: &str = include_str!("watches.rs");
 /// Source of the stream consumers' guard tests.
 const STREAMS: &str = include_str!("streams/mod.rs");
@@ -163,6 +166,10 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::ExportConfirms, BySends),
     (Guard::ImportPauses, BySends),
     (Guard::ImportOnce, BySends),
+    (Guard::JobAfterSync, ByJobs),
+    (Guard::OutcomeOfCurrentAttempt, ByJobs),
+    (Guard::ResultEndsJob, ByJobs),
+    (Guard::CancelDropsResult, ByJobs),
     (Guard::WatchAfterCommit, ByWatches),
     (Guard::WatchStartsFresh, ByWatches),
     (Guard::WatchFollowsOwner, ByWatches),
@@ -255,7 +262,9 @@ fn without_any_one_guard_a_seed_breaks() {
             let (others, seed): (&[Guard], u64) = match *shown {
                 By(seed) => (&[], seed),
                 With(others, seed) => (others, seed),
-                ByMachine | ByCopies | ByServer | ByState | BySends | ByWatches | ByStreams | ByTest => continue,
+                ByMachine | ByCopies | ByServer | ByState | BySends | ByJobs | ByWatches | ByStreams | ByTest => {
+                    continue;
+                }
             };
 
             match shows_with(*guard, others, seed) {
@@ -296,6 +305,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             ByCopies => in_world(*guard, COPIES, "replica model"),
             ByState => in_world(*guard, STATE, "stateful ring"),
             BySends => in_world(*guard, SENDS, "sends"),
+            ByJobs => in_world(*guard, JOBS, "jobs"),
             ByWatches => in_world(*guard, WATCHES, "watches"),
             ByStreams => in_world(*guard, STREAMS, "stream consumers"),
             ByServer => {

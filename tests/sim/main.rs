@@ -7,6 +7,7 @@
 //! - `make sim` resumes the last campaign (`SIM_SEEDS=`).
 //! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
 //! - `make sim-state SEEDS=a..b` simulates the stateful service (`SIM_STATE_SEEDS=a..b`).
+//! - `make sim-jobs SEEDS=a..b` simulates its jobs (`SIM_JOB_SEEDS=a..b`).
 //! - `make sim-streams SEEDS=a..b` simulates stream consumers (`SIM_STREAM_SEEDS=a..b`).
 //! - `make sim-memory SEEDS=a..b` simulates caches that are short of memory (`SIM_MEMORY_SEEDS=a..b`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
@@ -26,6 +27,7 @@ mod guards;
 mod history;
 mod invariants;
 mod jetstream;
+mod jobs;
 mod link_faults;
 mod link_model;
 mod load;

@@ -30,3 +30,13 @@ pub(crate) fn assert_guards_are_needed(caught: &[(Guard, u64, &str)], run_seed: 
         assert_eq!(run_seed(seed), Ok(()), "seed {seed} with {}", guard.name());
     }
 }
+
+/// `SIM_GUARDS` names guards to switch off, to find a seed that needs them. `target` is the one that replays a seed.
+pub(crate) fn assert_all_pass(seeds: Range<u64>, target: &str, run_seed: fn(u64) -> Result<(), String>) {
+    let _off = without(&crate::guards::asked().concat());
+
+    let fails = |seed: &u64| run_seed(*seed).inspect_err(|violation| println!("seed {seed}: {violation}")).is_err();
+    let failed = Vec::from_iter(seeds.clone().filter(fails));
+
+    assert!(failed.is_empty(), "{failed:?} of {seeds:?} failed; replay one with: SIM_LOG=1 make {target} SEEDS=a..b");
+}

@@ -13,6 +13,7 @@
 pub(super) mod alerts;
 pub(super) mod change;
 pub(super) mod ended;
+mod jobs;
 pub(super) mod journal;
 mod lag;
 pub(super) mod maintenance;

@@ -2,6 +2,7 @@
 //!
 //! `status` and `nodes` show a [`RingSurvey`], and `ring` only the [`Overview`] of the bucket. Start at `status`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anstyle::{AnsiColor, Style};
@@ -9,8 +10,8 @@ use clap::Args;
 use serde::Serialize;
 
 use super::lag::{StreamLag, describe_stored_lag};
-use super::partition_map;
 use super::survey::RingSurvey;
+use super::{jobs, partition_map};
 use crate::admin::{
     ConfigView, NodeOverview, NodeReports, NodeState, Overview, PartitionMove, PartitionOverview, ReservationOverview,
 };
@@ -19,7 +20,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::status_text;
 use crate::consumer::StreamStatus;
-use crate::health::{HealthStatus, HealthVerdict, NodeLoad};
+use crate::health::{HealthStatus, HealthVerdict, JobCounts, NodeLoad};
 use crate::types::NodeName;
 
 pub(in crate::cli) const STATUS_EXAMPLES: &str = "\
@@ -129,6 +130,9 @@ struct StatusReport<'a> {
     consumer: Option<StreamLag>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stored_stream: Option<&'a StreamStatus>,
+    /// By operation.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    jobs: BTreeMap<&'a str, JobCounts>,
     /// Status reported by the nodes themselves.
     #[serde(flatten)]
     reports: &'a NodeReports,
@@ -177,6 +181,7 @@ impl<'a> StatusReport<'a> {
             warnings: &overview.warnings,
             consumer: StreamLag::new(survey),
             stored_stream: survey.stored_stream.as_ref(),
+            jobs: jobs::totals(survey),
             reports,
             may_query_nodes: survey.may_query_nodes,
         }
@@ -234,6 +239,9 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
     }
     if let Some(stored) = summary.stored_stream {
         table.row(vec!["stream".into(), format!("{}, lag {}", stored.stream, describe_stored_lag(stored)).into()]);
+    }
+    for (operation, counts) in &summary.jobs {
+        table.row(vec!["jobs".into(), jobs::describe(operation, counts).into()]);
     }
     output.table(&table)?;
     for line in status_text::sync_lines(&summary.reports.copies_under_way, LISTED_MAX) {
@@ -524,7 +532,7 @@ fn write_moves(moves: &[PartitionMove], output: &mut Output) -> CommandResult {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeSet;
 
     use super::*;
     use crate::admin::{OwnershipState, PartitionOverview};

@@ -13,7 +13,7 @@ use crate::cli::common::denial::has_denial;
 use crate::cli::common::exit::CliError;
 use crate::connect::{ConnectError, Connection};
 use crate::consumer::StreamStatus;
-use crate::health::{AlertKind, ConsumerReport, Health, HealthEvidence, HealthVerdict, expected_replicas};
+use crate::health::{AlertKind, ConsumerReport, Health, HealthEvidence, HealthVerdict, NodeLoad, expected_replicas};
 use crate::http::front::queries;
 use crate::types::{CollectByInsertion, Consistency, NodeName};
 
@@ -126,15 +126,19 @@ impl RingSurvey {
         })
     }
 
-    /// The reports of the nodes that consume a stream. That of a node that has just failed is out of date.
+    /// The reports of the nodes that consume a stream.
     pub(super) fn consumer_reports(&self) -> BTreeMap<&NodeName, &ConsumerReport> {
+        self.current_loads().filter_map(|load| Some((&load.node, load.consumer.as_ref()?))).collect_by_insertion()
+    }
+
+    /// Leaves out the report of a node that has just failed, which is out of date.
+    pub(super) fn current_loads(&self) -> impl Iterator<Item = &NodeLoad> {
         let responding = self.names(|node| {
             let is_unresponsive = self.may_query_nodes && self.reports.silent.contains(&node.node);
             node.state.is_live() && node.state != NodeState::Suspect && !is_unresponsive
         });
 
-        let loads = self.health.load.iter().filter(|load| responding.contains(&&load.node));
-        loads.filter_map(|load| Some((&load.node, load.consumer.as_ref()?))).collect_by_insertion()
+        self.health.load.iter().filter(move |load| responding.contains(&&load.node))
     }
 
     pub(super) fn verdict(&self) -> HealthVerdict {

@@ -29,7 +29,7 @@ const RING_MAX_ATTEMPTS: u32 = 10;
 const RING_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 struct SpooledPartition {
-    /// The position, messages and sends. They come first, so that no imported timer publishes ahead of a message.
+    /// The position, messages, sends and jobs. They come first, so that no imported timer publishes ahead of a message.
     first_lines: SpooledTempFile,
     entry_lines: SpooledTempFile,
     records: u64,

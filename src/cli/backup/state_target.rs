@@ -1,4 +1,4 @@
-//! Imports states, timers, sends, messages and stream positions into a stateful ring. Each reply waits for the
+//! Imports states, timers, sends, jobs, messages and stream positions into a stateful ring. Each reply waits for the
 //! replicas.
 //!
 //! The positions come first, so that no state is stored without them. `ImportPlan` says whether the partitions pause
@@ -59,8 +59,8 @@ impl<'a> StateTarget<'a> {
 }
 
 fn check_earlier_imports(plan: &ImportPlan, overwrite: bool) -> Result<(), CliError> {
-    const IGNORED: &str = "the ring has imported this file with sends before, and skips all of its records";
-    const PAUSED: &str = "the import of another file is unfinished, so the ring runs no timers, sends or messages; \
+    const IGNORED: &str = "the ring has imported this file with sends or jobs before, and skips all of its records";
+    const PAUSED: &str = "the import of another file is unfinished, so the ring runs no timers, sends, jobs or messages; \
                           repeat that import, or use a new ring";
 
     if plan.is_ignored() && overwrite {

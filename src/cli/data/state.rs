@@ -17,7 +17,9 @@ use crate::cli::common::output::{CommandResult, Output, one_line};
 use crate::cli::common::signals::Signals;
 use crate::http::state_json;
 use crate::rpc::{CallError, Rejection};
-use crate::state::{EventKind, KeyReport, ReplyEvent, STATE_KIND, StateClient, TurnSummary, WaitingWork};
+use crate::state::{
+    EventKind, JobReport, JobStage, KeyReport, ReplyEvent, STATE_KIND, StateClient, TurnSummary, WaitingWork,
+};
 use crate::types::{ErrorCode, NOT_EXECUTED};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
@@ -40,18 +42,18 @@ pub(in crate::cli) struct StateArgs {
 
 #[derive(Subcommand)]
 enum StateCommand {
-    /// List the keys that have a state or a timer, in ascending order
+    /// List the keys that have a state, a timer or a job, in ascending order
     List(ListArgs),
-    /// Print a key's state, its last turns and the work that waits for it
+    /// Print a key's state, its jobs, its last turns and the work that waits for it
     Get(GetStateArgs),
     /// Print the reply of one of the worker's reads, and again whenever it changes
     Watch(WatchStateArgs),
-    /// Replace a key's state between two turns, and keep its timers
+    /// Replace a key's state between two turns, and keep its timers and jobs
     Set(SetStateArgs),
-    /// Delete a key's state and timers
+    /// Delete a key's state, and cancel its timers and jobs
     Delete(DeleteArgs),
-    /// Discard a key's message that no stream accepts, or else its failing send, and keep its state. After a timeout, a
-    /// stream may have the message already
+    /// Discard a key's message that no stream accepts, or else its failing send or job result, and keep its state.
+    /// After a timeout, a stream may have the message already
     Skip(StateSkipArgs),
 }
 
@@ -60,7 +62,7 @@ struct ListArgs {
     /// Select keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Select keys with a timer, send or message that has failed, but not the keys that only wait for those
+    /// Select keys with a timer, send, job or message that has failed, but not the keys that only wait for those
     #[arg(long)]
     failing: bool,
     /// Maximum number of keys [default: all]
@@ -82,7 +84,8 @@ struct KeyArgs {
 struct GetStateArgs {
     #[command(flatten)]
     target: KeyArgs,
-    /// Print turns and waiting work on standard error [default: on a terminal, or if the key is failing or held up]
+    /// Print turns, jobs and waiting work on standard error [default: on a terminal, or if the key is failing or held
+    /// up]
     #[arg(long)]
     explain: bool,
 }
@@ -208,8 +211,9 @@ async fn get(GetStateArgs { target: KeyArgs { key, client }, explain }: GetState
 fn print_activity(report: &KeyReport) {
     let turns = report.turns.iter().rev().map(describe_turn);
     let waiting = report.waiting.iter().map(describe_waiting);
+    let jobs = report.jobs.iter().map(describe_job);
 
-    for line in turns.chain(waiting) {
+    for line in turns.chain(jobs).chain(waiting) {
         let _ = writeln!(io::stderr(), "{}", one_line(&line));
     }
 }
@@ -230,6 +234,24 @@ fn describe_turn(turn: &TurnSummary) -> String {
     let event = describe_event(turn.kind, turn.sequence, turn.name.as_deref(), turn.peer.as_deref());
 
     format!("turn     {event}, attempt {attempt}: {outcome} after {duration:.1?}, {age:.1?} ago")
+}
+
+fn describe_job(job: &JobReport) -> String {
+    let stage = match (job.stage, &job.obstacle) {
+        (JobStage::Waiting, Some(obstacle)) => format!("cannot start: {obstacle}"),
+        (JobStage::Waiting, None) if job.next_attempt.is_zero() => "waiting for a free slot".to_owned(),
+        (JobStage::Waiting, None) => format!("waiting, retry in {:.1?}", job.next_attempt),
+        (stage, _) => format!("{stage:?}").to_lowercase(),
+    };
+
+    let mut parts = vec![format!("job      {} ({}): {stage}", job.name, job.operation)];
+    parts.extend(job.progress.as_ref().map(|progress| format!("progress {progress}")));
+    parts.extend(job.last_error.as_ref().map(|error| match job.stage {
+        JobStage::Finished => error.clone(),
+        _ => format!("attempt {} failed: {error}", job.attempts),
+    }));
+
+    parts.join("; ")
 }
 
 fn describe_waiting(work: &WaitingWork) -> String {
@@ -326,7 +348,7 @@ async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArg
 
 async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
     let state = connect(&client).await?;
-    let (was_skipped, send) = state.skip(&key).await.map_err(repair_failure)?;
+    let (was_skipped, description) = state.skip(&key).await.map_err(repair_failure)?;
 
     if !was_skipped {
         let waiting = state.inspect(&key).await.map(|report| report.waiting).unwrap_or_default();
@@ -334,21 +356,21 @@ async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
         let advice = match waiting.into_iter().find_map(|work| work.waits_for) {
             Some(other) => format!("it only waits for room to send to key '{}', so look at that key", one_line(&other)),
             None => {
-                "for a consumed message that fails, use 'nats-ring stream skip', and for a timer, fix the worker or \
-                     the state"
+                "for a consumed message that fails, use 'nats-ring stream skip', and for a timer or job, fix the worker \
+                 or the state"
                     .to_owned()
             }
         };
 
         let message = format!(
-            "key '{}' has no message that failed in ring '{}', and no failing send to it; {advice}",
+            "key '{}' has no message that failed in ring '{}', and no failing send to it or job result; {advice}",
             one_line(&key),
             client.platform
         );
         return Err(CliError::new(Code::NotFound, message).into());
     }
 
-    let skipped = send.unwrap_or_else(|| format!("a message of '{key}'"));
+    let skipped = description.unwrap_or_else(|| format!("a message of '{key}'"));
     let text = format!("discarded {} in ring '{}'", one_line(&skipped), client.platform);
     client.output().document_or_line(&json!({ "key": key, "skipped": true }), &text)
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::any_service::{ALERTS, JOURNAL, answer_query, journal, metrics_text, owner_view};
 use super::view::{NodeView, OwnerView};
-use crate::health::Health;
+use crate::health::{Health, JobCounts};
 use crate::journal::{JournalPage, JournalQuery};
 use crate::metrics::{Metrics, SampledMetric};
 use crate::node::{LaterAnswer, Queries, Ring, Status};
@@ -61,7 +61,10 @@ impl NodeView for SidecarView {
 
     fn metrics_text(&self) -> String {
         let of_service = match &self.service {
-            Some(SidecarService::Stateful(service)) => state_metrics(&service.stats()),
+            Some(SidecarService::Stateful(service)) => {
+                let stats = service.stats();
+                [state_metrics(&stats), job_metrics(&stats)].concat()
+            }
             _ => Vec::new(),
         };
 
@@ -110,6 +113,29 @@ fn state_metrics(stats: &StateStats) -> Vec<SampledMetric> {
             stats.messages_published,
         ),
         SampledMetric::counter("state_publish_failures", "Failed attempts to publish", stats.publish_failures),
+    ]
+}
+
+fn job_metrics(stats: &StateStats) -> Vec<SampledMetric> {
+    let gauges = |name, help, value_of: fn(&JobCounts) -> f64| {
+        let values = stats.jobs.iter().map(|(operation, counts)| (operation.clone(), value_of(counts)));
+        SampledMetric::by_operation(name, help, values.collect())
+    };
+
+    vec![
+        gauges("state_jobs_running", "Jobs whose attempt has started", |jobs| jobs.running as f64),
+        gauges("state_jobs_waiting", "Jobs that wait for a slot or a retry", |jobs| jobs.waiting as f64),
+        gauges("state_jobs_finished", "Jobs that wait for the turn of their result", |jobs| jobs.finished as f64),
+        gauges("state_job_wait_seconds", "The longest time for which a waiting job has been due", |jobs| {
+            jobs.oldest_wait_ms as f64 / 1000.0
+        }),
+        SampledMetric::counter("state_job_failures", "Failed attempts at a job", stats.job_failures),
+        SampledMetric::counter("state_job_results", "Job results that were handled successfully", stats.job_results),
+        SampledMetric::counter(
+            "state_job_result_failures",
+            "Failed attempts to handle a job's result",
+            stats.job_result_failures,
+        ),
     ]
 }
 

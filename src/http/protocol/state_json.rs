@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::state::{KeyReport, KeySummary, TurnSummary, WaitingWork};
+use crate::state::{JobReport, KeyReport, KeySummary, TurnSummary, WaitingWork};
 
 fn seconds(timer: Option<Duration>) -> Value {
     json!(timer.map(|remaining| remaining.as_millis() as f64 / 1000.0))
@@ -25,6 +25,19 @@ fn waiting_work(work: &WaitingWork) -> Value {
         "last_error": work.last_error,
         "next_attempt": seconds(Some(work.next_attempt)),
         "waits_for": work.waits_for,
+    })
+}
+
+fn job(job: &JobReport) -> Value {
+    json!({
+        "name": job.name,
+        "operation": job.operation,
+        "stage": job.stage,
+        "attempts": job.attempts,
+        "last_error": job.last_error,
+        "next_attempt": seconds(Some(job.next_attempt)),
+        "obstacle": job.obstacle,
+        "progress": job.progress,
     })
 }
 
@@ -52,6 +65,7 @@ pub(crate) fn key_report(key: &str, report: &KeyReport) -> Option<String> {
 
     let key = Value::from(key);
     let waiting = Value::from_iter(report.waiting.iter().map(waiting_work));
+    let jobs = Value::from_iter(report.jobs.iter().map(job));
     let turns = Value::from_iter(report.turns.iter().map(turn));
     let timers = Value::from_iter(report.timers.iter().map(|(name, delay)| (name.clone(), seconds(Some(*delay)))));
 
@@ -60,5 +74,5 @@ pub(crate) fn key_report(key: &str, report: &KeyReport) -> Option<String> {
     let state = held.and_then(|held| held.state.as_deref()).unwrap_or("null");
     let data = format!(r#""timer":{timer},"pending_messages":{pending_messages},"state":{state}"#);
 
-    Some(format!(r#"{{"key":{key},"waiting":{waiting},"turns":{turns},"timers":{timers},{data}}}"#))
+    Some(format!(r#"{{"key":{key},"jobs":{jobs},"waiting":{waiting},"turns":{turns},"timers":{timers},{data}}}"#))
 }

@@ -47,6 +47,8 @@ const REPORT_SUBSCRIPTION_CAPACITY: usize = 1024;
 const LOG_CHECKS_MIN: u32 = 3;
 /// Large enough for all of a node's alerts.
 const REPORT_MAX_BYTES: usize = 32 * 1024;
+/// As many as a sidecar's worker may list. It keeps a report within its size limit.
+const REPORTED_JOB_OPERATIONS_MAX: usize = 64;
 
 impl Ring {
     /// The alerts and load of all nodes, as last reported to this one. The data may be a few seconds old.
@@ -199,6 +201,7 @@ impl Monitor {
         let mut load =
             NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
         load.consumer = vitals.consumer.clone().map(ConsumerReport::shortened);
+        load.jobs.extend(std::mem::take(&mut vitals.jobs).into_iter().take(REPORTED_JOB_OPERATIONS_MAX));
         load.cache = vitals.capacity_bytes.map(|capacity| (vitals.bytes as f64 / capacity.max(1) as f64).min(1.0));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
             let (AlertChange::Raised(alert, _) | AlertChange::Resolved(alert, _)) = &change;

@@ -9,14 +9,15 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::sidecar::contract::check_operations;
-use crate::sidecar::json::{push_body, push_field, push_message, without_byte_order_mark};
+use crate::sidecar::contract::{OPERATIONS_MAX, check_operations};
+use crate::sidecar::json::{push_body, push_field, push_message, push_payload, without_byte_order_mark};
 use crate::state::{
-    OutgoingMessage, RequestedSend, TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update,
+    DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobAttempt, JobLimits, JobSpec, OutgoingMessage, PendingJob,
+    RequestedSend, TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update, check_job_operation,
 };
 use crate::types::{SharedSort, describe_json_error};
 
@@ -81,6 +82,73 @@ impl OfferedOperations {
     }
 }
 
+/// Reads `jobs` from a valid response to `GET /health`.
+///
+/// # Errors
+/// Why the field is ignored. Release 0.6 ignored it too, so a worker may use it for something else.
+pub(super) fn parse_job_limits(body: &[u8]) -> Result<JobLimits, String> {
+    const EXPECTED: &str =
+        r#"expected each operation with the number of jobs that may run at once, as in {"charge": 20}"#;
+
+    #[derive(Deserialize)]
+    struct JobsField {
+        jobs: Option<BTreeMap<String, Option<f64>>>,
+    }
+
+    let JobsField { jobs } = parse_object(body).map_err(|_| EXPECTED)?;
+    let mut limits = JobLimits::new();
+
+    for (operation, limit) in jobs.into_iter().flatten().filter_map(|(operation, limit)| Some((operation, limit?))) {
+        check_job_operation(&operation)?;
+
+        if limit < 0.0 || limit.fract() != 0.0 {
+            return Err(EXPECTED.to_owned());
+        }
+
+        limits.insert(operation, limit.min(u32::MAX.into()) as usize);
+    }
+
+    if limits.len() > OPERATIONS_MAX {
+        return Err(format!("it lists more than {OPERATIONS_MAX} operations"));
+    }
+
+    Ok(limits)
+}
+
+/// The path and the body of the request for an attempt at a job.
+pub(super) fn encode_job(job: &JobAttempt) -> Result<(String, Bytes), serde_json::Error> {
+    let mut json = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + job.key().len() + job.body().len());
+    json.push(b'{');
+
+    push_field(&mut json, "key", job.key())?;
+    push_field(&mut json, "name", job.name())?;
+    push_field(&mut json, "id", &job.id().to_string())?;
+    push_field(&mut json, "attempt", &job.attempt())?;
+    push_body(&mut json, job.body())?;
+
+    json.pop();
+    json.push(b'}');
+
+    Ok((["/job/", job.operation()].concat(), json.into()))
+}
+
+fn push_jobs(json: &mut Vec<u8>, jobs: &BTreeMap<String, PendingJob>) -> Result<(), serde_json::Error> {
+    #[derive(Serialize)]
+    struct Entry<'a> {
+        operation: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        progress: Option<&'a RawValue>,
+    }
+
+    let mut entries = BTreeMap::new();
+    for (name, job) in jobs {
+        let progress = job.progress().map(serde_json::from_str).transpose()?;
+        entries.insert(name, Entry { operation: job.operation(), progress });
+    }
+
+    push_field(json, "jobs", &entries)
+}
+
 /// The path and the body of the request for a turn. `header_names` are the caller's headers that the worker may get.
 pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Result<(String, Bytes), serde_json::Error> {
     let state = input.state.as_deref().unwrap_or("null");
@@ -96,6 +164,10 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
     if !input.named_timers.is_empty() {
         let timers = input.named_timers.iter().map(|(name, delay)| (name.clone(), seconds_of(*delay)));
         push_field(&mut json, "timers", &Value::from_iter(timers))?;
+    }
+
+    if !input.jobs.is_empty() {
+        push_jobs(&mut json, &input.jobs)?;
     }
 
     let path = match &input.event {
@@ -120,6 +192,18 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
             push_field(&mut json, "from", &*send.from)?;
             push_body(&mut json, payload)?;
             ["/call/", &send.operation].concat()
+        }
+        TurnEvent::JobResult(result) => {
+            push_field(&mut json, "name", result.name())?;
+            push_field(&mut json, "operation", result.operation())?;
+            push_body(&mut json, payload)?;
+
+            match result.outcome() {
+                Ok(result) => push_payload(&mut json, "result", result)?,
+                Err(cause) => push_field(&mut json, "error", cause)?,
+            }
+
+            "/result".to_owned()
         }
         TurnEvent::Timer(name) => {
             name.iter().try_for_each(|name| push_field(&mut json, "name", &**name))?;
@@ -164,6 +248,8 @@ struct TurnResponse<'a> {
     /// In seconds.
     #[serde(deserialize_with = "present")]
     timers: Option<Option<BTreeMap<String, Option<f64>>>>,
+    #[serde(borrow, deserialize_with = "present")]
+    jobs: Option<Option<BTreeMap<String, Option<&'a RawValue>>>>,
     /// Repeats that of the turn.
     key: Option<String>,
 }
@@ -175,18 +261,24 @@ enum ClearedField {
     Timer,
     NamedTimer(String),
     AllNamedTimers,
+    Job(String),
+    AllJobs,
 }
 
 impl TryFrom<String> for ClearedField {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        match (text.as_str(), text.strip_prefix("timer:")) {
+        match (text.as_str(), text.split_once(':')) {
             ("state", _) => Ok(Self::State),
             ("timer", _) => Ok(Self::Timer),
             ("timers", _) => Ok(Self::AllNamedTimers),
-            (_, Some(name)) => Ok(Self::NamedTimer(name.to_owned())),
-            _ => Err(format!("cannot clear `{text:.64}`: expected `state`, `timer`, `timers` or `timer:<name>`")),
+            ("jobs", _) => Ok(Self::AllJobs),
+            (_, Some(("timer", name))) => Ok(Self::NamedTimer(name.to_owned())),
+            (_, Some(("job", name))) => Ok(Self::Job(name.to_owned())),
+            _ => Err(format!(
+                "cannot clear `{text:.64}`: expected `state`, `timer`, `timers`, `timer:<name>`, `jobs` or `job:<name>`"
+            )),
         }
     }
 }
@@ -218,6 +310,18 @@ struct SendFields<'a> {
     #[serde(default, borrow)]
     body: Option<&'a RawValue>,
     body_base64: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JobFields<'a> {
+    operation: String,
+    #[serde(default, borrow)]
+    body: Option<&'a RawValue>,
+    body_base64: Option<String>,
+    /// In seconds.
+    timeout: Option<f64>,
+    attempts: Option<u32>,
 }
 
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
@@ -277,6 +381,7 @@ pub(super) fn decode_response(body: &[u8], key: &str, nulls: Nulls) -> Result<Tu
         ("publish", matches!(response.publish, Some(None))),
         ("send", matches!(response.send, Some(None))),
         ("timers", matches!(response.timers, Some(None))),
+        ("jobs", matches!(response.jobs, Some(None))),
     ];
 
     if let Some((name, _)) = lists.iter().find(|(_, is_null)| *is_null)
@@ -293,7 +398,8 @@ pub(super) fn decode_response(body: &[u8], key: &str, nulls: Nulls) -> Result<Tu
     let timers = timer_updates(timer, response.timers.flatten().unwrap_or_default(), &response.clear)?;
     let cancels_named_timers = response.clear.contains(&ClearedField::AllNamedTimers);
 
-    let effects = TurnEffects { state, cancels_named_timers, timers, messages, sends, ..TurnEffects::default() };
+    let mut effects = TurnEffects { state, cancels_named_timers, timers, messages, sends, ..TurnEffects::default() };
+    add_jobs(&mut effects, response.jobs.flatten().unwrap_or_default(), &response.clear)?;
 
     Ok(TurnResult { output: TurnOutput { reply, effects }, nulls_state, nulls_timer })
 }
@@ -337,18 +443,54 @@ fn timer_updates(
     Ok(updates)
 }
 
-/// Unlike in a published message, a string stays JSON, so that the target gets the same `body`.
+fn add_jobs(
+    effects: &mut TurnEffects,
+    started: BTreeMap<String, Option<&RawValue>>,
+    cleared: &[ClearedField],
+) -> Result<(), String> {
+    for field in cleared {
+        match field {
+            ClearedField::Job(name) => effects.cancelled_jobs.push(name.as_str().into()),
+            ClearedField::AllJobs => effects.cancels_jobs = true,
+            _ => {}
+        }
+    }
+
+    for (name, json) in started.into_iter().filter_map(|(name, json)| Some((name, json?))) {
+        let job = decode_job(json).map_err(|reason| format!("in the job '{name:.64}': {reason}"))?;
+        effects.jobs.push((name.into(), job));
+    }
+
+    Ok(())
+}
+
+fn decode_job(json: &RawValue) -> Result<JobSpec, String> {
+    let JobFields { operation, body, body_base64, timeout, attempts } = parse_object(json.get().as_bytes())?;
+
+    Ok(JobSpec {
+        operation: operation.into(),
+        body: decode_body("job", body, body_base64)?,
+        timeout: timeout.map_or(DEFAULT_JOB_TIMEOUT, delay_of),
+        attempts: attempts.unwrap_or(DEFAULT_JOB_ATTEMPTS),
+    })
+}
+
+/// Unlike in a published message, a string stays JSON, so that the handler gets the same `body`.
+fn decode_body(owner: &str, json: Option<&RawValue>, base64: Option<String>) -> Result<Bytes, String> {
+    match (json, base64) {
+        (Some(_), Some(_)) => Err(format!("a {owner} has both body and body_base64")),
+        (None, Some(encoded)) => {
+            BASE64.decode(encoded).map(Bytes::from).map_err(|error| format!("body_base64: {error}"))
+        }
+        (json, None) => Ok(Bytes::copy_from_slice(json.map_or("", RawValue::get).as_bytes())),
+    }
+}
+
 fn decode_send(json: &RawValue) -> Result<RequestedSend, String> {
     let in_send = |reason: String| format!(r#"in "send": {reason}"#);
     let SendFields { key, operation, body, body_base64 } = parse_object(json.get().as_bytes()).map_err(in_send)?;
 
-    let body = match (body, body_base64) {
-        (Some(_), Some(_)) => return Err(in_send("a send has both body and body_base64".to_owned())),
-        (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| in_send(format!("body_base64: {error}")))?,
-        (json, None) => json.map_or("", RawValue::get).as_bytes().to_vec(),
-    };
-
-    Ok(RequestedSend { key, operation, body: body.into() })
+    Ok(RequestedSend { key, operation, body: decode_body("send", body, body_base64).map_err(in_send)? })
 }
 
 fn decode_message(json: &RawValue) -> Result<OutgoingMessage, String> {
@@ -400,6 +542,7 @@ mod tests {
             state: state.map(Arc::from),
             timer: Some(Duration::from_millis(1500)),
             named_timers: BTreeMap::new(),
+            jobs: BTreeMap::new(),
             event: TurnEvent::Call(request, CallerHeaders::default()),
         };
 
@@ -490,7 +633,12 @@ mod tests {
             (r#"{"state":null,"reply":1,"timer":5,"publish":null}"#, "unset fields as null"),
             (r#"{"state":1,"reply":1,"timer":null,"publish":null}"#, "unset fields as null"),
             (r#"{"state":1,"clear":["state"]}"#, "also listed"),
-            (r#"{"clear":["states"]}"#, "expected `state`, `timer`, `timers` or `timer:<name>`"),
+            (r#"{"clear":["states"]}"#, "expected `state`, `timer`, `timers`, `timer:<name>`, `jobs` or"),
+            (r#"{"state":null,"jobs":null}"#, r#""jobs" is null"#),
+            (r#"{"jobs":[{"operation":"a"}]}"#, "expected a map"),
+            (r#"{"jobs":{"a":{"body":1}}}"#, "in the job 'a': missing field `operation`"),
+            (r#"{"jobs":{"a":{"operation":"a","retries":1}}}"#, "in the job 'a': unknown field `retries`"),
+            (r#"{"jobs":{"a":"charge"}}"#, "is not a JSON object"),
             (r#"{"state":null,"reply":1,"send":null}"#, r#""send" is null"#),
             (r#"{"timers":{"a":1},"clear":["timer:a"]}"#, "also listed"),
             (r#"{"send":[{"key":"a"}]}"#, r#"in "send": missing field `operation`"#),
@@ -533,6 +681,19 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_jobs_of_a_health_response_are_whole_numbers_by_operation_or_else_ignored() {
+        let limits = parse_job_limits(br#"{"jobs":{"a":20,"b":2.0,"c":null,"d":0}}"#).unwrap();
+        assert_eq!(json!(limits), json!({ "a": 20, "b": 2, "d": 0 }));
+
+        for jobs in ["3", r#"["a"]"#, r#"{"a":"3"}"#, r#"{"a":-1}"#, r#"{"a":0.5}"#, r#"{"a/b":1}"#, "1e999"] {
+            let body = format!(r#"{{"operations":["add"],"jobs":{jobs}}}"#);
+
+            assert!(parse_job_limits(body.as_bytes()).is_err(), "{jobs}");
+            assert_eq!(OfferedOperations::parse(body.as_bytes()).unwrap().operations, ["add"], "{jobs}");
+        }
+    }
+
     proptest! {
         #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
 
@@ -543,7 +704,7 @@ mod tests {
         }
 
         #[test]
-        fn any_accepted_state_is_valid_json(body in r#"\{"(state|timer|reply|send|timers|clear)":[-\[\]{}",:0-9e.nul\\ ]{0,12}\}"#) {
+        fn any_accepted_state_is_valid_json(body in r#"\{"(state|timer|reply|send|timers|jobs|clear)":[-\[\]{}",:0-9e.nul\\ ]{0,12}\}"#) {
             if let Ok(TurnOutput { effects: TurnEffects { state: Update::Set(state), .. }, .. }) = decode(body.as_bytes()) {
                 prop_assert!(serde_json::from_str::<&RawValue>(&state).is_ok());
             }

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use super::background_window::BackgroundWindow;
 use super::contract::{MESSAGE_PATH, Nulls, OfferedOperations, TurnResult, encode_request};
+use super::jobs::JobClient;
 use super::response::{TurnExchange, is_default_not_found};
 use crate::consumer::{Batcher, StreamOptions};
 use crate::service::ServiceError;
@@ -30,7 +31,9 @@ use crate::sidecar::response::{check_uncompressed, failure_of};
 use crate::sidecar::suspects::{Evidence, Trial, Work, isolation_error};
 use crate::sidecar::worker::{ProbeError, intern};
 use crate::sidecar::{CallLimits, Passthrough};
-use crate::state::{FULL_REPLIES, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput};
+use crate::state::{
+    FULL_REPLIES, JobAttempt, JobError, JobLimits, RawHandler, TurnEffects, TurnError, TurnEvent, TurnInput, TurnOutput,
+};
 use crate::types::{BootClock, Clock, ErrorCode};
 
 const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
@@ -72,6 +75,7 @@ pub(crate) struct StatefulWorker {
     /// The pool's count of connections when the last successful health check began.
     checked_connections: AtomicU64,
     background_window: BackgroundWindow,
+    pub(super) jobs: JobClient,
     /// Why the worker counts as down.
     failure: Mutex<Option<String>>,
 }
@@ -84,6 +88,7 @@ impl StatefulWorker {
         stream: Option<&mut StreamOptions>,
     ) -> Self {
         Self {
+            jobs: JobClient::new(&url),
             link: WorkerLink::new(url, limits.max_calls),
             limits,
             passthrough,
@@ -104,8 +109,10 @@ impl StatefulWorker {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that the worker has failed. That ends its running turns. Those that have timed out may be the cause.
+    /// Records that the worker has failed. That ends its running turns and jobs. Turns that have timed out may be the
+    /// cause.
     pub(super) fn end_instance(&self, reason: &str) {
+        self.jobs.set_accepting(false);
         self.link.replace_instance(WorkerInstance::default()).fail(reason);
         self.link.suspects.blame_unanswered();
     }
@@ -135,12 +142,15 @@ impl StatefulWorker {
         let has_timed_out = matches!(response, Err(FailedProbe { is_busy: true, status: None, .. }));
         let may_be_blocked = has_timed_out || self.link.is_busy() && self.link.has_running_calls();
 
-        match self.adopt(response, connections) {
+        let health = match self.adopt(response, connections) {
             Ok(_) => WorkerHealth::Healthy,
             Err(_) if self.link.is_busy() && has_responded => WorkerHealth::Healthy,
             Err(error) if may_be_blocked => WorkerHealth::Silent(error),
             Err(error) => WorkerHealth::Failed(error),
-        }
+        };
+
+        self.jobs.set_accepting(matches!(health, WorkerHealth::Healthy));
+        health
     }
 
     /// Adopts the operations of a health check that began at this count of connections. Returns the meaning of nulls.
@@ -160,6 +170,8 @@ impl StatefulWorker {
         if let Some(batcher) = &self.batcher {
             batcher.declare(declared_batch_size(&offered.batch).map_err(|reason| misconfigured(&reason))?);
         }
+
+        self.jobs.adopt(response.body());
 
         let nulls = offered.nulls;
         if self.known_operations().offered != offered {
@@ -246,7 +258,9 @@ impl StatefulWorker {
     }
 
     fn describe_timeout(&self) -> String {
-        format!("the worker did not respond within {:?}", self.limits.timeout)
+        let occupation = self.jobs.describe_occupation().unwrap_or_default();
+
+        format!("the worker did not respond within {:?}{occupation}", self.limits.timeout)
     }
 
     /// The error of a turn that has run out of time.
@@ -267,6 +281,7 @@ impl StatefulWorker {
             TurnEvent::Call(request, _) => Work::call(input.key.as_bytes(), &request.operation, &request.payload),
             TurnEvent::Timer(_) => Work::timer(input.key.as_bytes(), input.id),
             TurnEvent::Send(..) => Work::send(input.key.as_bytes(), input.id),
+            TurnEvent::JobResult(_) => Work::job_result(input.key.as_bytes(), input.id),
             TurnEvent::Message(message) => Work::message(message, self.has_dead_letter),
         }
     }
@@ -277,7 +292,9 @@ impl StatefulWorker {
             // The others are retried anyway, and must leave their key free for an operator.
             return Err(match input.event {
                 TurnEvent::Call(..) => TurnError::NotStarted(error),
-                TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::Message(_) => TurnError::Withheld(error),
+                TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::JobResult(_) | TurnEvent::Message(_) => {
+                    TurnError::Withheld(error)
+                }
             });
         }
 
@@ -299,7 +316,7 @@ impl StatefulWorker {
         let nulls = self.known_operations().offered.nulls;
         let mut result = exchange.result(&input.key, nulls);
 
-        let depends_on_health = |result: &TurnResult| deletes_by_null(result, input) || self.sends_unlisted(result);
+        let depends_on_health = |result: &TurnResult| deletes_by_null(result, input) || self.uses_unlisted(result);
         if !is_checked && result.as_ref().map_or(true, depends_on_health) {
             result = exchange.result(&input.key, Box::pin(self.refresh_operations(input)).await?);
         }
@@ -310,10 +327,13 @@ impl StatefulWorker {
         }
     }
 
-    fn sends_unlisted(&self, result: &TurnResult) -> bool {
+    fn uses_unlisted(&self, result: &TurnResult) -> bool {
         let is_listed = |operation: &str| self.is_internal(operation) || self.check_operation(operation).is_ok();
 
-        result.output.effects.sends.iter().any(|send| !is_listed(&send.operation))
+        let TurnEffects { sends, jobs, .. } = &result.output.effects;
+
+        sends.iter().any(|send| !is_listed(&send.operation))
+            || jobs.iter().any(|(_, job)| !self.jobs.limits().contains_key(&*job.operation))
     }
 
     /// Adopts the worker's current operations, and returns the meaning of its nulls.
@@ -429,7 +449,9 @@ fn own_failure(input: &TurnInput, reason: &str) -> TurnError {
     TurnError::Failed(match input.event {
         // A retryable error would keep the message from being dead-lettered.
         TurnEvent::Message(_) => ServiceError::internal(reason),
-        TurnEvent::Call(..) | TurnEvent::Timer(_) | TurnEvent::Send(..) => not_executed(reason),
+        TurnEvent::Call(..) | TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::JobResult(_) => {
+            not_executed(reason)
+        }
     })
 }
 
@@ -450,10 +472,10 @@ impl RawHandler for StatefulWorker {
 
         let remaining = match &input.event {
             TurnEvent::Call(request, _) => request.remaining.min(limit),
-            TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::Message(_) => limit,
+            TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::JobResult(_) | TurnEvent::Message(_) => limit,
         };
 
-        let is_background = matches!(input.event, TurnEvent::Timer(_) | TurnEvent::Send(..));
+        let is_background = matches!(input.event, TurnEvent::Timer(_) | TurnEvent::Send(..) | TurnEvent::JobResult(_));
         let background = is_background.then(|| (self.background_window.enter(), BootClock.now()));
 
         // Half of the caller's time is left for the worker.
@@ -465,6 +487,18 @@ impl RawHandler for StatefulWorker {
         }
 
         Ok(output)
+    }
+
+    async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError> {
+        self.jobs.run(&self.link, &job).await
+    }
+
+    fn job_limits(&self) -> Arc<JobLimits> {
+        self.jobs.limits()
+    }
+
+    fn takes_jobs(&self) -> bool {
+        self.jobs.is_accepting()
     }
 
     fn operations(&self) -> Vec<&'static str> {

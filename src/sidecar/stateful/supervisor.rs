@@ -27,6 +27,8 @@ pub(crate) struct StatefulSupervisor {
     start_timeout: Duration,
     /// For how long the worker has not been healthy, across restarts.
     unhealthy_for: Duration,
+    /// Names the jobs that were running when it fell silent. They end once it is down, but may still occupy it.
+    occupation: Option<String>,
 }
 
 impl StatefulSupervisor {
@@ -36,7 +38,7 @@ impl StatefulSupervisor {
         worker_timeout: Duration,
         start_timeout: Duration,
     ) -> Self {
-        Self { worker, process, worker_timeout, start_timeout, unhealthy_for: Duration::ZERO }
+        Self { worker, process, worker_timeout, start_timeout, unhealthy_for: Duration::ZERO, occupation: None }
     }
 
     /// Starts the worker, if that is this sidecar's job, and waits until it is healthy.
@@ -103,7 +105,11 @@ impl StatefulSupervisor {
                     is_starting = false;
                     continue;
                 }
-                WorkerHealth::Silent(error) | WorkerHealth::Failed(error) => error.to_string(),
+                WorkerHealth::Silent(error) => {
+                    self.occupation = self.occupation.take().or_else(|| self.worker.jobs.describe_occupation());
+                    format!("{error}{}", self.occupation.as_deref().unwrap_or_default())
+                }
+                WorkerHealth::Failed(error) => error.to_string(),
             };
 
             let elapsed = self.elapsed_since(began_at, interval);
@@ -142,6 +148,7 @@ impl StatefulSupervisor {
 
     fn record_healthy(&mut self) {
         self.unhealthy_for = Duration::ZERO;
+        self.occupation = None;
 
         if self.worker.set_failure(None) {
             tracing::info!("the worker is healthy again");

@@ -31,6 +31,7 @@ enum WorkKind {
     Call,
     Timer,
     Send,
+    JobResult,
     Message {
         /// Whether the message is moved to a dead-letter subject if it keeps failing.
         has_dead_letter: bool,
@@ -72,6 +73,10 @@ impl Work {
         Self::new(WorkKind::Send, key, [b"$send", &id.get().to_le_bytes(), &[]])
     }
 
+    pub(in crate::sidecar) fn job_result(key: &[u8], id: RequestId) -> Self {
+        Self::new(WorkKind::JobResult, key, [b"$result", &id.get().to_le_bytes(), &[]])
+    }
+
     pub(in crate::sidecar) fn message(message: &StreamMessage, has_dead_letter: bool) -> Self {
         let event: [&[u8]; 3] = [b"$message", &message.timestamp_nanos.to_le_bytes(), &message.sequence.to_le_bytes()];
 
@@ -105,7 +110,9 @@ pub(super) fn isolation_of(work: Work, crashes: u32, held_for: Duration) -> Resu
     let is_held = !held_for.is_zero();
 
     match (work.kind, crashes) {
-        (WorkKind::Call, ..CRASHES_TO_ISOLATE) | (WorkKind::Timer | WorkKind::Send, 0) => Ok(Isolation::Urgent),
+        (WorkKind::Call, ..CRASHES_TO_ISOLATE) | (WorkKind::Timer | WorkKind::Send | WorkKind::JobResult, 0) => {
+            Ok(Isolation::Urgent)
+        }
         (WorkKind::Message { .. }, 0) => Ok(Isolation::Patient),
         (_, ..CRASHES_TO_ISOLATE) => Ok(Isolation::Grouped),
         (WorkKind::Message { has_dead_letter: true }, ..CRASHES_TO_HOLD) => Ok(Isolation::Alone),
@@ -115,6 +122,7 @@ pub(super) fn isolation_of(work: Work, crashes: u32, held_for: Duration) -> Resu
         (WorkKind::Message { .. }, _) if is_held => Err(ServiceError::internal(describe("message"))),
         (WorkKind::Timer, _) if is_held => Err(not_executed(&describe("timer"))),
         (WorkKind::Send, _) if is_held => Err(not_executed(&describe("send"))),
+        (WorkKind::JobResult, _) if is_held => Err(not_executed(&describe("result"))),
         (WorkKind::Call, _) if is_held => Err(not_executed(&describe("call"))),
         _ => Ok(Isolation::Apart),
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::export::{
-    ExportRequest, ExportResponse, HoldRequest, PageDetails, StateCensus, StateCursor, StreamProgress,
+    CensusDetails, ExportRequest, ExportResponse, HoldRequest, PageDetails, StateCensus, StateCursor, StreamProgress,
 };
 use super::import::{ImportDetails, ImportStart};
 use super::plan::ImportPlan;
@@ -17,7 +17,7 @@ use crate::state::client::StateClient;
 use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::SourcePosition;
 use crate::state::data::sends::SendMarks;
-use crate::state::inspection::{decode, decode_extended, encode};
+use crate::state::inspection::{decode, decode_extended, decode_second_extension, encode};
 use crate::state::operation::InternalOperation;
 use crate::types::{ErrorCode, KeyHash, PartitionCount, PartitionId};
 
@@ -46,8 +46,9 @@ impl StateBackupClient {
             .request(self.key_of(partition), InternalOperation::Census, encode(&prefix)?, Resend::Read)
             .await?;
         let (census, details) = decode_extended(&response)?;
+        let takes_jobs = decode_second_extension::<StateCensus, CensusDetails, bool>(&response)? == Some(true);
 
-        Ok(StateCensus { details, ..census })
+        Ok(StateCensus { details, takes_jobs, ..census })
     }
 
     pub(super) async fn hold(&self, partition: PartitionId, request: HoldRequest) -> Result<SendMarks, CallError> {
@@ -73,7 +74,8 @@ impl StateBackupClient {
     ) -> Result<(ExportResponse, SendMarks), CallError> {
         let request = ExportRequest { census, prefix: prefix.to_owned(), after, max_bytes };
         let knows_sends = Some(true);
-        let payload = encode(&(request, knows_sends))?;
+        let knows_jobs = Some(true);
+        let payload = encode(&(request, knows_sends, knows_jobs))?;
         let encoded =
             self.client.request(self.key_of(partition), InternalOperation::Export, payload, Resend::Read).await?;
 
@@ -96,7 +98,7 @@ impl StateBackupClient {
         items: impl Iterator<Item = (Bytes, KeyItem)>,
         overwrite: bool,
     ) -> Result<Vec<Result<bool, CallError>>, ServiceError> {
-        let fingerprint = plan.file.has_sends.then_some(plan.id.fingerprint);
+        let fingerprint = plan.file.has_pending_work().then_some(plan.id.fingerprint);
 
         let call = |(key, item)| {
             let details = RecordDetails { timer_id: KeyItem::timer_id(&item), fingerprint };
@@ -121,7 +123,8 @@ impl StateBackupClient {
 
         let sources = &plan.file.positions;
         let start = SourcePosition::common_start(sources);
-        let details = ImportDetails { origin: plan.file.origin.clone(), has_sends: plan.file.has_sends };
+        let details =
+            ImportDetails { origin: plan.file.origin.clone(), has_pending_work: plan.file.has_pending_work() };
 
         let most_lanes = sources.iter().map(|source| source.lanes.len()).max().unwrap_or(0);
         let sources_per_request = (REQUEST_MAX_LANES / (1 + most_lanes)).max(1);

@@ -12,8 +12,9 @@ use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::LanePosition;
 use crate::state::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage};
 use crate::state::data::sends::SendMarks;
+use crate::state::executor::TurnExecutor;
 use crate::state::held::HeldPartition;
-use crate::state::inspection::{decode, decode_extended, encode};
+use crate::state::inspection::{decode, decode_extended, decode_second_extension, encode};
 use crate::state::store::StateStore;
 use crate::state::subjects::message_id;
 use crate::state::transition::{OwnerResult, UncommittedOutcome};
@@ -26,7 +27,7 @@ const HOLD_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct StateCensus {
     pub(crate) ring: Uuid,
     pub(crate) version: Version,
-    /// The number of selected keys, messages and sends.
+    /// The number of selected keys, messages, sends and jobs.
     pub(crate) items: u64,
     /// Whether the owner consumes a stream, or an earlier owner has.
     pub(super) has_consumed: bool,
@@ -38,6 +39,10 @@ pub(crate) struct StateCensus {
     /// `None` if the owner runs a release without sends.
     #[serde(skip)]
     pub(super) details: Option<CensusDetails>,
+    /// Whether all members can replicate jobs. Only the client sets it.
+    #[serde(skip)]
+    #[cfg_attr(not(feature = "cli"), expect(dead_code))]
+    pub(super) takes_jobs: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -50,7 +55,8 @@ impl StateCensus {
     pub(super) fn of(held: &HeldPartition, grant: &Grant, prefix: &str, consumes: bool) -> Self {
         let data = &held.data;
         let publishers = data.outbox().values().map(|message| &message.key);
-        let keys = data.keys().keys().chain(publishers).chain(data.sends.keys());
+        let with_jobs = data.jobs.all().keys().map(|(key, _)| key);
+        let keys = data.keys().keys().chain(publishers).chain(data.sends.keys()).chain(with_jobs);
 
         Self {
             ring: grant.token.ring,
@@ -64,6 +70,7 @@ impl StateCensus {
                 has_received_sends: !data.sends.marks().is_empty(),
                 is_importing: data.is_importing(),
             }),
+            takes_jobs: false,
         }
     }
 
@@ -138,11 +145,12 @@ fn has_consumed(held: &HeldPartition, consumes: bool) -> bool {
     consumes || applied.position.has_advanced() || !applied.marks.is_empty()
 }
 
-pub(in crate::state) fn census(store: &StateStore, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
+pub(in crate::state) fn census(executor: &TurnExecutor, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
     let prefix: &String = &decode(payload)?;
-    let census = StateCensus::of(&*store.owned(grant)?, grant, prefix, consumes);
+    let takes_jobs = Some(executor.ring_with_jobs().is_ok());
+    let census = StateCensus::of(&*executor.store.owned(grant)?, grant, prefix, consumes);
 
-    Ok(UncommittedOutcome { outcome: encode(&(census, census.details)), version: census.version })
+    Ok(UncommittedOutcome { outcome: encode(&(census, census.details, takes_jobs)), version: census.version })
 }
 
 pub(in crate::state) fn hold(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerResult {
@@ -160,6 +168,7 @@ pub(in crate::state) fn hold(store: &StateStore, grant: &Grant, payload: &[u8]) 
 
 pub(in crate::state) fn page(store: &StateStore, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
     let (request, knows_sends) = decode_extended::<ExportRequest, bool>(payload)?;
+    let knows_jobs = decode_second_extension::<ExportRequest, bool, bool>(payload)?;
     let now = store.clock.now();
     let mut held = store.owned(grant)?;
     let origin = held.origin_id(grant);
@@ -171,6 +180,10 @@ pub(in crate::state) fn page(store: &StateStore, grant: &Grant, payload: &[u8], 
 
         if knows_sends != Some(true) && (!marks.is_empty() || items.iter().any(is_new_kind)) {
             return Err(ServiceError::bad_request("the ring uses sends or named timers; export it with 0.6 or later"));
+        }
+
+        if knows_jobs != Some(true) && items.iter().any(|(_, item)| matches!(item, KeyItem::Job(_))) {
+            return Err(ServiceError::bad_request("the ring has jobs; export it with 0.7 or later"));
         }
 
         let details = PageDetails { origin, timers: items.iter().map(|(_, item)| item.timer_id()).collect(), marks };

@@ -1,5 +1,5 @@
 //! The owner's side of the first and last step of `nats-ring import`. Between them, a partition is *importing*: it does
-//! not consume, fires no timers, and passes, accepts and runs no sends.
+//! not consume, fires no timers, starts no jobs, and passes, accepts and runs no sends.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,26 +19,26 @@ use crate::state::transition::{OwnerResult, TurnCommand, TurnOutcome, TurnStart,
 use crate::state::validation::parse_key;
 use crate::types::guard::{self, Guard};
 
-/// The fingerprint of every file without sends and stream positions. Any other file may follow it.
+/// The fingerprint of every file without sends, jobs and stream positions. Any other file may follow it.
 pub(super) const PLAIN_FILE: u64 = 0;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct ImportId {
-    /// A hash of all selected records if they include sends, and otherwise of the stream positions.
+    /// A hash of all selected records if they include sends or jobs, and otherwise of the stream positions.
     pub(super) fingerprint: u64,
     pub(super) prefix: String,
 }
 
 impl ImportId {
     /// Fails if the partition does not accept this import.
-    pub(super) fn check_accepted(&self, has_sends: bool, census: &StateCensus) -> Result<(), &'static str> {
+    pub(super) fn check_accepted(&self, has_pending_work: bool, census: &StateCensus) -> Result<(), &'static str> {
         let earlier_fingerprint = census.import_fingerprint.filter(|earlier| *earlier != PLAIN_FILE);
         let is_repeat = earlier_fingerprint == Some(self.fingerprint);
 
-        if has_sends && !is_repeat && !census.is_unused() {
+        if has_pending_work && !is_repeat && !census.is_unused() {
             return Err(
-                "the file has sends, which could take effect twice in a ring that is in use; import into a new \
-                        ring that runs without --consume",
+                "the file has sends or jobs, which could take effect twice in a ring that is in use; import into a \
+                 new ring that runs without --consume",
             );
         }
 
@@ -51,8 +51,8 @@ impl ImportId {
 
         if earlier_fingerprint.is_some() && !is_repeat {
             return Err(
-                "the ring has the stream positions of another export, or has imported other records with sends; \
-                        import into a new ring",
+                "the ring has the stream positions of another export, or has imported other records with sends or \
+                 jobs; import into a new ring",
             );
         }
 
@@ -70,7 +70,7 @@ pub(super) struct ImportStart {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ImportDetails {
     pub(super) origin: Option<StreamOrigin>,
-    pub(super) has_sends: bool,
+    pub(super) has_pending_work: bool,
 }
 
 /// Fails unless the partition has begun to import the file.
@@ -82,7 +82,7 @@ fn status_of<'a>(data: &'a PartitionState, grant: &Grant, fingerprint: u64) -> R
     })
 }
 
-/// Whether the partition ignores this file with sends, because they may have taken effect.
+/// Whether the partition ignores this file with sends or jobs, because they may have taken effect.
 pub(super) fn has_imported(data: &PartitionState, grant: &Grant, fingerprint: u64) -> Result<bool, ServiceError> {
     Ok(status_of(data, grant, fingerprint)?.unfinished_prefixes.is_empty() && guard::holds(Guard::ImportOnce))
 }
@@ -98,17 +98,17 @@ pub(in crate::state) fn begin(
     }
 
     let (ImportStart { id, start, sources }, details) = decode_extended(&request.payload)?;
-    let ImportDetails { origin, has_sends } = details.unwrap_or_default();
+    let ImportDetails { origin, has_pending_work } = details.unwrap_or_default();
 
-    if has_sends {
+    if has_pending_work {
         executor.ring_with_sends()?;
     }
 
     let held = executor.store.owned(grant)?;
     let census = StateCensus::of(&held, grant, "", consumes);
-    id.check_accepted(has_sends, &census).map_err(ServiceError::bad_request)?;
+    id.check_accepted(has_pending_work, &census).map_err(ServiceError::bad_request)?;
 
-    if has_sends && has_imported(&held.data, grant, id.fingerprint) == Ok(true) {
+    if has_pending_work && has_imported(&held.data, grant, id.fingerprint) == Ok(true) {
         return Ok(UncommittedOutcome { outcome: encode(&Some(true)), version: census.version });
     }
 
@@ -125,7 +125,7 @@ pub(in crate::state) fn begin(
     rows.extend(sources.into_iter().map(Row::ImportedPosition));
 
     // A partition with a mark takes no calls while it is importing.
-    if has_sends {
+    if has_pending_work {
         rows.push(Row::Send(SendRow::Mark { source: grant.partition, through: MessageId::default() }));
     }
 

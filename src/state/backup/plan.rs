@@ -18,7 +18,8 @@ pub(crate) struct FileSummary {
     pub(crate) origin: Option<StreamOrigin>,
     /// Of the records with a key, including the positions of sends.
     hash: u64,
-    pub(super) has_sends: bool,
+    has_sends: bool,
+    has_jobs: bool,
     has_timers: bool,
     has_named_timers: bool,
 }
@@ -28,8 +29,14 @@ impl FileSummary {
         self.hash = xxh3_64(&encode(&(self.hash, key, item)).unwrap_or_default());
 
         self.has_sends |= matches!(item, KeyItem::Send(_));
+        self.has_jobs |= matches!(item, KeyItem::Job(_));
         self.has_named_timers |= matches!(item, KeyItem::TimedEntry { .. });
         self.has_timers |= matches!(item, KeyItem::TimedEntry { .. } | KeyItem::Entry { timer: Some(_), .. });
+    }
+
+    /// Whether the file has sends or jobs. Those must take effect once, so only an unused ring imports such a file.
+    pub(super) fn has_pending_work(&self) -> bool {
+        self.has_sends || self.has_jobs
     }
 }
 
@@ -49,8 +56,12 @@ impl ImportPlan {
             return Err("the file has sends or named timers, which need release 0.6 or later on all nodes".to_owned());
         }
 
+        if file.has_jobs && !censuses.iter().all(|census| census.takes_jobs) {
+            return Err("the file has jobs, which need release 0.7 or later on all nodes".to_owned());
+        }
+
         let id = identify(&file, prefix)?;
-        let accepted = censuses.iter().try_for_each(|census| id.check_accepted(file.has_sends, census));
+        let accepted = censuses.iter().try_for_each(|census| id.check_accepted(file.has_pending_work(), census));
 
         // A timer can send. In a ring that is in use, an interrupted import must not stop the other keys' timers.
         let begins = match id.fingerprint {
@@ -70,7 +81,8 @@ impl ImportPlan {
 
     /// Whether all partitions ignore the file, because they have imported it.
     pub(crate) fn is_ignored(&self) -> bool {
-        self.file.has_sends && self.censuses.iter().all(|census| self.has_begun(census) && !is_importing(census))
+        self.file.has_pending_work()
+            && self.censuses.iter().all(|census| self.has_begun(census) && !is_importing(census))
     }
 
     /// Whether the import of another file is unfinished, and stays so.
@@ -88,7 +100,7 @@ fn is_importing(census: &StateCensus) -> bool {
 }
 
 fn identify(file: &FileSummary, prefix: &str) -> Result<ImportId, String> {
-    if file.has_sends {
+    if file.has_pending_work() {
         return Ok(ImportId { fingerprint: file.hash | 1, prefix: String::new() });
     }
 

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::import::has_imported;
 use crate::service::{Grant, Request, ServiceError};
 use crate::state::commit::check_size;
-use crate::state::data::frozen::{KeyItem, SendItem};
+use crate::state::data::frozen::{JobItem, KeyItem, SendItem};
+use crate::state::data::job::{JobStatus, KeyJob};
 use crate::state::data::rows::{MESSAGE_ID_HEADER, OutgoingMessage, Row};
 use crate::state::data::sends::{KeySend, SendRow};
 use crate::state::data::timers::TIMER_DELAY_MAX;
@@ -30,7 +31,7 @@ pub(super) struct ImportRequest {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct RecordDetails {
     pub(super) timer_id: Option<RequestId>,
-    /// That of the file, if it has sends.
+    /// That of the file, if it has sends or jobs.
     pub(super) fingerprint: Option<u64>,
 }
 
@@ -51,17 +52,30 @@ pub(in crate::state) async fn store(
         None => false,
     };
 
-    let exists = executor.store.owned(grant)?.data.keys().contains_key(&key);
+    // A file with jobs goes only into an unused ring, so any job that the key has then comes from that file.
+    let owns_jobs = fingerprint.is_none();
+    let exists = match &executor.store.owned(grant)?.data {
+        data if owns_jobs => data.has_key(&key),
+        data => data.keys().contains_key(&key),
+    };
+
+    let entry_effects =
+        |state, timers| TurnEffects { cancels_jobs: owns_jobs, ..entry_effects(executor, state, timers) };
+
     let effects = match item {
         _ if is_ignored => None,
         KeyItem::Entry { .. } | KeyItem::TimedEntry { .. } if !overwrite && exists => None,
         KeyItem::Entry { state, timer, .. } => {
-            Some(entry_effects(executor, state, vec![TimerUpdate { name: None, delay: timer, id: timer_id }]))
+            Some(entry_effects(state, vec![TimerUpdate { name: None, delay: timer, id: timer_id }]))
         }
-        KeyItem::TimedEntry { state, timers } => Some(entry_effects(executor, state, timers)),
+        KeyItem::TimedEntry { state, timers } => Some(entry_effects(state, timers)),
         KeyItem::Message { id, .. } if is_queued(executor, grant, &key, id.as_deref())? => None,
         KeyItem::Message { id, content } => {
             Some(message_effects(executor, id, content).map_err(ServiceError::bad_request)?)
+        }
+        KeyItem::Job(item) => {
+            let stored = store_job(executor, grant, key, turn, item);
+            return stored.map_err(|error| explain_failure(executor, grant, request.payload.len(), error));
         }
         KeyItem::Send(item) => {
             let bytes = key.len() + item.peer.len() + item.body.len();
@@ -116,6 +130,25 @@ fn is_queued(executor: &TurnExecutor, grant: &Grant, key: &str, wanted_id: Optio
     Ok(with_generated_id.is_some_and(|message| *message.key == *key) || held.data.has_message(key, wanted_id))
 }
 
+/// A repeat replaces the job, which cannot have started, because its partition is importing.
+fn store_job(executor: &TurnExecutor, grant: &Grant, key: Arc<str>, turn: &OpenTurn, item: JobItem) -> OwnerResult {
+    let JobItem { name, id, spec, failures, outcome } = item;
+    spec.check(&name).map_err(ServiceError::bad_request)?;
+    executor.ring_with_jobs()?;
+
+    let id = id.unwrap_or_else(|| RequestId::generate(&executor.rng));
+    let job = KeyJob { key, name, id, spec, trace: None };
+    let status = JobStatus { failures, outcome, ..JobStatus::default() };
+
+    let output =
+        TurnOutput { reply: encode(&true)?, effects: TurnEffects { is_import: true, ..TurnEffects::default() } };
+    let (outcome, mut change) = turn.decide(Ok(output), executor.dedup_window)?;
+    change.jobs.push((job, status));
+
+    let version = executor.store.commit_turn(grant, turn, change)?;
+    Ok(UncommittedOutcome { outcome, version })
+}
+
 /// A send's position is that in its file, so a repeat replaces it.
 fn store_send(executor: &TurnExecutor, grant: &Grant, key: Arc<str>, item: SendItem, fingerprint: u64) -> OwnerResult {
     let SendItem { is_outgoing, peer, operation, body, id, position } = item;
@@ -149,18 +182,19 @@ fn store_send(executor: &TurnExecutor, grant: &Grant, key: Arc<str>, item: SendI
     Ok(UncommittedOutcome { outcome: encode(&true), version })
 }
 
-/// A partition that is full of state alone stays so, and the importer must not wait for room.
+/// A partition that is full of state and jobs alone stays so, and the importer must not wait for room.
 fn explain_failure(executor: &TurnExecutor, grant: &Grant, record_bytes: usize, error: ServiceError) -> ServiceError {
     let Ok(usage) = executor.store.owned(grant).map(|held| held.data.usage()) else { return error };
 
-    let has_temporary_data = usage.total_bytes() > usage.key_bytes;
-    let fits_beside_state = usage.key_bytes + record_bytes as u64 <= executor.store.quota_bytes();
+    let lasting_bytes = usage.key_bytes + usage.job_bytes;
+    let has_temporary_data = usage.total_bytes() > lasting_bytes;
+    let fits_beside_state = lasting_bytes + record_bytes as u64 <= executor.store.quota_bytes();
 
     if error.code != ErrorCode::Overloaded.as_str() || has_temporary_data && fits_beside_state {
         return error;
     }
 
-    no_room(executor, grant, usage.key_bytes)
+    no_room(executor, grant, lasting_bytes)
 }
 
 fn no_room(executor: &TurnExecutor, grant: &Grant, used_bytes: u64) -> ServiceError {

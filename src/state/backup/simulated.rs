@@ -85,7 +85,7 @@ impl SimulatedBackup {
     pub fn states(&self) -> impl Iterator<Item = (&str, &str)> {
         self.items.iter().filter_map(|(key, item)| match item {
             KeyItem::Entry { state, .. } | KeyItem::TimedEntry { state, .. } => Some((&**key, state.as_deref()?)),
-            KeyItem::Message { .. } | KeyItem::Send(_) => None,
+            KeyItem::Message { .. } | KeyItem::Send(_) | KeyItem::Job(_) => None,
         })
     }
 
@@ -94,6 +94,14 @@ impl SimulatedBackup {
         self.items.iter().filter_map(|(key, item)| match item {
             KeyItem::Send(send) if send.is_outgoing => Some((&**key, &*send.peer)),
             KeyItem::Send(send) => Some((&*send.peer, &**key)),
+            _ => None,
+        })
+    }
+
+    /// The key and the name of each job.
+    pub fn jobs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.items.iter().filter_map(|(key, item)| match item {
+            KeyItem::Job(job) => Some((&**key, &*job.name)),
             _ => None,
         })
     }

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use super::backlogs::Backlogs;
 use super::ids::TimerIdentity;
+use super::job::{JOBS_PER_KEY_MAX, JobRow, JobStatus, KeyJob};
+use super::job_table::JobTable;
 use super::partition::{PartitionState, message_bytes};
 use super::replies::record_bytes;
 use super::rows::{MarkRow, MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
@@ -12,6 +14,7 @@ use super::sends::{KeySend, SendRow};
 use super::timers::{KeyTimers, NAMED_TIMERS_MAX, Timer};
 use crate::service::ServiceError;
 use crate::state::turn::{TimerUpdate, TurnEffects, Update};
+use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, PartitionId, Time, Version};
 
 /// A turn that shrinks its key may exceed the quota by this fraction (1/n) for its reply and messages. Otherwise
@@ -28,12 +31,25 @@ pub(in crate::state) struct FinishedTurn {
     pub(in crate::state) mark: Option<MarkRow>,
     /// The sends of `effects`, each with the partition of its target.
     pub(in crate::state) sends: Vec<(PartitionId, Arc<KeySend>)>,
+    /// The jobs of `effects`, or one that is imported.
+    pub(in crate::state) jobs: Vec<(KeyJob, JobStatus)>,
 }
 
 impl FinishedTurn {
     pub(in crate::state) fn new(key: Arc<str>, effects: TurnEffects) -> Self {
-        Self { key, effects, reply: None, mark: None, sends: Vec::new() }
+        Self { key, effects, reply: None, mark: None, sends: Vec::new(), jobs: Vec::new() }
     }
+}
+
+/// The effect of a change on the jobs of its key.
+#[derive(Default)]
+struct JobTotals {
+    removed_bytes: u64,
+    added_bytes: u64,
+    /// The key's earlier jobs that stay, if the turn starts more.
+    kept_bytes: u64,
+    /// After the change, if the turn starts any.
+    count: usize,
 }
 
 /// The rows of a change, with its effect on the quota.
@@ -47,12 +63,13 @@ pub(in crate::state) struct PlannedChange {
     /// The key's earlier messages that are still unpublished, if the turn publishes more.
     unpublished_bytes: u64,
     finished_send_bytes: Option<u64>,
+    jobs: JobTotals,
 }
 
 impl PlannedChange {
     /// Plans the change that will have `version`. It has no rows if the turn changes and records nothing.
     pub(in crate::state) fn of(turn: FinishedTurn, partition: &PartitionState, version: Version) -> Self {
-        let FinishedTurn { key, effects, reply, mark, sends } = turn;
+        let FinishedTurn { key, effects, reply, mark, sends, jobs } = turn;
         let old_entry = partition.entry(&key);
         let mut new_entry = old_entry.clone();
         let mut rows = Vec::new();
@@ -71,6 +88,8 @@ impl PlannedChange {
         plan_timers(&key, &effects, version, &mut new_entry.timers, &mut rows);
 
         plan_sends(&key, &effects, sends, version, &mut rows);
+
+        let jobs = plan_jobs(&key, &effects, jobs, &partition.jobs, &mut rows);
 
         if effects.discards_messages {
             rows.push(Row::MessagesDiscarded { key: Arc::clone(&key) });
@@ -106,6 +125,7 @@ impl PlannedChange {
             named_timers: new_entry.timers.names().count(),
             unpublished_bytes,
             finished_send_bytes: effects.finished_send.map(|(_, send)| send.bytes()),
+            jobs,
         }
     }
 
@@ -115,9 +135,10 @@ impl PlannedChange {
         if self.named_timers > 0 { self.new_key_bytes as usize } else { 0 }
     }
 
-    /// Fails if the key would have too many timers.
-    pub(in crate::state) fn check_timers(&self) -> Result<(), ServiceError> {
-        check_timer_count(self.named_timers)
+    /// Fails if the key would have too many timers or jobs.
+    pub(in crate::state) fn check_counts(&self) -> Result<(), ServiceError> {
+        check_timer_count(self.named_timers)?;
+        check_job_count(self.jobs.count)
     }
 
     pub(in crate::state) fn sends(&self) -> impl Iterator<Item = &KeySend> {
@@ -137,7 +158,16 @@ impl PlannedChange {
 
     /// The bytes that the change adds to the partition.
     pub(in crate::state) fn growth_bytes(&self) -> u64 {
-        (self.new_key_bytes + self.added_bytes).saturating_sub(self.old_key_bytes)
+        (self.stored_bytes() + self.added_bytes).saturating_sub(self.replaced_bytes())
+    }
+
+    /// The key's new state and timers, and the jobs that the turn starts.
+    fn stored_bytes(&self) -> u64 {
+        self.new_key_bytes + self.jobs.added_bytes
+    }
+
+    fn replaced_bytes(&self) -> u64 {
+        self.old_key_bytes + self.jobs.removed_bytes
     }
 
     /// The bytes that the partition must free before it has room for the change.
@@ -146,11 +176,12 @@ impl PlannedChange {
             return 0;
         }
 
-        let is_shrinking = self.new_key_bytes < self.old_key_bytes;
+        let is_shrinking = self.stored_bytes() < self.replaced_bytes();
         let allowance = if is_shrinking { quota_bytes / SHRINKING_ALLOWANCE_DIVISOR } else { 0 };
 
-        // A key's unpublished messages may not exceed the free room, so that one key cannot take all of it.
-        let needed_bytes = partition.usage().total_bytes() + self.growth_bytes() + self.unpublished_bytes;
+        // A key's unpublished messages and jobs may not exceed the free room, so that one key cannot take all of it.
+        let queued_bytes = self.unpublished_bytes + self.jobs.kept_bytes;
+        let needed_bytes = partition.usage().total_bytes() + self.growth_bytes() + queued_bytes;
 
         needed_bytes.saturating_sub(quota_bytes.saturating_add(allowance))
     }
@@ -167,7 +198,19 @@ impl PlannedChange {
         }
 
         let usage = partition.usage();
-        if self.unpublished_bytes > 0 && usage.total_bytes() + self.growth_bytes() <= quota_bytes {
+        let fits_alone = usage.total_bytes() + self.growth_bytes() <= quota_bytes;
+
+        if fits_alone && self.jobs.kept_bytes > self.unpublished_bytes {
+            let message = format!(
+                "the key has {} bytes of jobs, which is more than partition {id} has free; let those finish, or raise \
+                 the state quota on all nodes",
+                self.jobs.kept_bytes
+            );
+
+            return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
+        }
+
+        if fits_alone && self.unpublished_bytes > 0 {
             let message = format!(
                 "the key has {} bytes of unpublished messages, which is more than partition {id} has free; let a \
                  stream store the unpublished messages, or raise the state quota on all nodes",
@@ -197,6 +240,15 @@ pub(in crate::state) fn check_timer_count(named_timers: usize) -> Result<(), Ser
         "nothing was changed: the key would have {named_timers} named timers, over the limit of {NAMED_TIMERS_MAX}"
     );
 
+    Err(ServiceError::new(ErrorCode::TooLarge, message))
+}
+
+pub(in crate::state) fn check_job_count(jobs: usize) -> Result<(), ServiceError> {
+    if jobs <= JOBS_PER_KEY_MAX {
+        return Ok(());
+    }
+
+    let message = format!("nothing was changed: the key would have {jobs} jobs, over the limit of {JOBS_PER_KEY_MAX}");
     Err(ServiceError::new(ErrorCode::TooLarge, message))
 }
 
@@ -239,4 +291,41 @@ fn plan_sends(
     for (index, (target, send)) in (0..).zip(sends) {
         rows.push(Row::Send(SendRow::Outgoing { target, position: MessageId { version, index }, send }));
     }
+}
+
+fn plan_jobs(
+    key: &Arc<str>,
+    effects: &TurnEffects,
+    started: Vec<(KeyJob, JobStatus)>,
+    table: &JobTable,
+    rows: &mut Vec<Row>,
+) -> JobTotals {
+    let mut totals = JobTotals { count: started.len(), ..JobTotals::default() };
+    if started.is_empty() && !effects.cancels_any_job() && effects.finished_job.is_none() {
+        return totals;
+    }
+
+    for stored in table.of_key(key) {
+        let name = &stored.job.name;
+        let may_cancel = stored.outcome().is_none() || guard::holds(Guard::CancelDropsResult);
+        let is_cancelled = may_cancel && (effects.cancels_jobs || effects.cancelled_jobs.contains(name));
+        let is_handled = effects.finished_job.as_ref() == Some(name) && guard::holds(Guard::ResultEndsJob);
+
+        if started.iter().any(|(job, _)| job.name == *name) {
+            totals.removed_bytes += stored.bytes();
+        } else if is_cancelled || is_handled {
+            totals.removed_bytes += stored.bytes();
+            rows.push(Row::Job(JobRow::Removed { key: Arc::clone(key), name: Arc::clone(name) }));
+        } else if !started.is_empty() {
+            totals.count += 1;
+            totals.kept_bytes += if effects.is_import { 0 } else { stored.bytes() };
+        }
+    }
+
+    for (job, status) in started {
+        totals.added_bytes += job.bytes(status.outcome.as_ref());
+        rows.push(Row::Job(JobRow::Stored { job: Arc::new(job), status: Box::new(status) }));
+    }
+
+    totals
 }

@@ -1,5 +1,6 @@
 //! The keys of one partition in the order in which their work is due. A partition has one index for each key's earliest
-//! timer, and one for its oldest received send. Every replica maintains them, so that a takeover needs no scan.
+//! timer, one for its oldest received send, and one for its first finished job. Every replica maintains them, so that a
+//! takeover needs no scan.
 //!
 //! An owner *postpones* a key's work while its turn is running, after a failure, and during a `holdup`. That is not
 //! replicated.
@@ -22,10 +23,19 @@ const KEY_WAIT_MAX: Duration = Duration::from_secs(60);
 pub(in crate::state) enum DueKind {
     Timer,
     Send,
+    JobResult,
 }
 
 impl DueKind {
-    pub(in crate::state) const ALL: [Self; 2] = [Self::Timer, Self::Send];
+    pub(in crate::state) const ALL: [Self; 3] = [Self::Timer, Self::Send, Self::JobResult];
+
+    pub(in crate::state) fn name(self) -> &'static str {
+        match self {
+            Self::Timer => "timer",
+            Self::Send => "send",
+            Self::JobResult => "job's result",
+        }
+    }
 }
 
 /// An attempt that has started.

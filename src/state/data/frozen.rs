@@ -10,6 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::imported::LanePosition;
+use super::job::{JobOutcome, JobSpec};
+use super::job_table::StoredJob;
 use super::partition::{KeyEntry, PartitionState, message_bytes};
 use super::rows::{MessageId, OutgoingMessage, PendingMessage};
 use super::sends::KeySend;
@@ -18,7 +20,7 @@ use crate::service::Grant;
 use crate::state::turn::TimerUpdate;
 use crate::types::{RequestId, Time, Version};
 
-/// A key's state and timers, or one of its unpublished messages or waiting sends.
+/// A key's state and timers, or one of its unpublished messages, waiting sends or jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeyItem {
     Entry {
@@ -42,6 +44,29 @@ pub(crate) enum KeyItem {
         timers: Vec<TimerUpdate>,
     },
     Send(SendItem),
+    Job(JobItem),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JobItem {
+    pub(crate) name: Arc<str>,
+    pub(crate) id: Option<RequestId>,
+    pub(crate) spec: JobSpec,
+    pub(crate) failures: u32,
+    /// `None` unless the job has finished.
+    pub(crate) outcome: Option<JobOutcome>,
+}
+
+impl JobItem {
+    fn of(stored: &StoredJob) -> Self {
+        Self {
+            name: Arc::clone(&stored.job.name),
+            id: Some(stored.job.id),
+            spec: stored.job.spec.clone(),
+            failures: stored.failures,
+            outcome: stored.outcome().cloned(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +96,7 @@ impl KeyItem {
     pub(in crate::state) fn timer_id(&self) -> Option<RequestId> {
         match self {
             Self::Entry { timer_id, .. } => *timer_id,
-            Self::Message { .. } | Self::TimedEntry { .. } | Self::Send(_) => None,
+            Self::Message { .. } | Self::TimedEntry { .. } | Self::Send(_) | Self::Job(_) => None,
         }
     }
 
@@ -79,7 +104,9 @@ impl KeyItem {
     #[cfg(feature = "cli")]
     pub(crate) fn remove_turn_ids(&mut self) {
         match self {
-            Self::Entry { timer_id: id, .. } | Self::Send(SendItem { id, .. }) => *id = None,
+            Self::Entry { timer_id: id, .. } | Self::Send(SendItem { id, .. }) | Self::Job(JobItem { id, .. }) => {
+                *id = None
+            }
             Self::TimedEntry { timers, .. } => timers.iter_mut().for_each(|timer| timer.id = None),
             Self::Message { .. } => {}
         }
@@ -130,6 +157,8 @@ enum QueuedItem {
     Message(MessageId, PendingMessage),
     Received(MessageId, Arc<KeySend>),
     Outgoing(MessageId, Arc<KeySend>),
+    /// With its key and size.
+    Job(Arc<str>, Box<JobItem>, u64),
 }
 
 /// Bounds the time that a page takes if few keys have the prefix.
@@ -142,14 +171,16 @@ impl FrozenPartition {
         let received = inbox.map(|((_, position), entry)| QueuedItem::Received(*position, Arc::clone(&entry.send)));
         let queue = data.sends.outgoing().iter();
         let outgoing = queue.map(|((_, position), send)| QueuedItem::Outgoing(*position, Arc::clone(send)));
+        let table = data.jobs.all().iter();
+        let jobs = table.map(|((key, _), job)| QueuedItem::Job(Arc::clone(key), JobItem::of(job).into(), job.bytes()));
 
         Self {
             version: data.version(),
             position: data.applied.position.clone(),
             lanes: data.applied.lanes(),
-            bytes: data.usage().key_bytes + data.usage().message_bytes + data.sends.bytes(),
+            bytes: data.usage().key_bytes + data.usage().message_bytes + data.sends.bytes() + data.jobs.bytes(),
             keys: data.keys().iter().map(|(key, entry)| (Arc::clone(key), entry.clone())).collect(),
-            queued: messages.chain(received).chain(outgoing).collect(),
+            queued: messages.chain(received).chain(outgoing).chain(jobs).collect(),
         }
     }
 
@@ -180,6 +211,7 @@ impl FrozenPartition {
                     QueuedItem::Outgoing(position, send) => {
                         (&send.from, KeyItem::Send(SendItem::of(send, true, *position)), send.bytes())
                     }
+                    QueuedItem::Job(key, job, bytes) => (key, KeyItem::Job(JobItem::clone(job)), *bytes),
                 },
             };
 

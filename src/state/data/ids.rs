@@ -1,7 +1,7 @@
 //! The IDs of turns and of their messages.
 //!
-//! A restore or a rebuild repeats the turns of stream messages, timers and sends, in another partition or ring. Their
-//! IDs therefore depend only on their cause. They are part of the stored format.
+//! A restore or a rebuild repeats the turns of stream messages, timers, sends and jobs, in another partition or ring.
+//! Their IDs therefore depend only on their cause. They are part of the stored format.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -20,6 +20,8 @@ const SEQUENCE_LIMIT: u64 = 1 << 44;
 /// How many timers in a row take their IDs from their predecessors.
 const CHAIN_MAX: u128 = 8;
 const CHAIN_BITS: u128 = u32::MAX as u128;
+/// No send has this index in its turn.
+const JOB_INDEX: u32 = u32::MAX;
 
 /// Identifies a timer: by the change that set it, or by the ID of its turn. Both are stored as a version, so that older
 /// releases can read them.
@@ -81,6 +83,16 @@ pub(in crate::state) fn send_id(cause: RequestId, index: u32, to: &str, operatio
     RequestId::from_u128(xxh3_128(&identity.concat()) & !CHAIN_BITS | cause.get() & CHAIN_BITS)
 }
 
+/// The ID of a job that this turn starts.
+pub(in crate::state) fn job_id(cause: RequestId, name: &str, operation: &str) -> RequestId {
+    send_id(cause, JOB_INDEX, name, operation)
+}
+
+/// The ID of the turn for a job's result.
+pub(in crate::state) fn result_turn_id(job: RequestId) -> RequestId {
+    send_id(job, JOB_INDEX, "", "")
+}
+
 /// Adds a `Nats-Msg-Id` to each message that the turn of a stream message publishes.
 pub(in crate::state) fn identify_by_position(turn: RequestId, messages: &mut [OutgoingMessage]) {
     for (index, message) in messages.iter_mut().enumerate() {
@@ -88,8 +100,8 @@ pub(in crate::state) fn identify_by_position(turn: RequestId, messages: &mut [Ou
     }
 }
 
-/// The same for a timer or a send. After a restore, it can run later than it first did, and then publish new data,
-/// which a stream must not drop.
+/// The same for a timer, a send or a job's result. After a restore, it can run later than it first did, and then publish
+/// new data, which a stream must not drop.
 pub(in crate::state) fn identify_by_content(turn: RequestId, key: &str, messages: &mut [OutgoingMessage]) {
     for (index, message) in messages.iter_mut().enumerate() {
         let content = RequestId::fingerprint([key.as_bytes(), message.subject.as_bytes(), &message.body], false);

@@ -1,8 +1,8 @@
 //! The data of a partition, without I/O.
 //!
-//! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, their `timers`, its `replies`
-//! and its `sends`. `due` orders the keys whose timer or send is next. `send_limits` may cause the `holdup` of a turn,
-//! given the `backlogs` of the whole ring.
+//! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, their `timers`, its `replies`,
+//! its `sends`, and the `job_table` that has each `job`. `due` orders the keys whose timer, send or job result is next.
+//! `send_limits` may cause the `holdup` of a turn, given the `backlogs` of the whole ring.
 //! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition. `stream` records
 //! which messages of a consumed stream have taken effect, here or in the ring from which the state was `imported`.
 //! `frozen` is a partition that is being exported. `attempts` counts the runs of calls, and `ids` names turns.
@@ -15,6 +15,8 @@ pub(super) mod frozen;
 pub(super) mod holdup;
 pub(super) mod ids;
 pub(super) mod imported;
+pub(super) mod job;
+pub(super) mod job_table;
 pub(super) mod partition;
 pub(super) mod replies;
 pub(super) mod rows;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::due::{DueIndex, DueKind};
+use super::job_table::JobTable;
 use super::replies::Replies;
 use super::rows::{MessageId, PendingMessage, Row, TimerRow};
 use super::sends::SendQueues;
@@ -64,16 +65,19 @@ pub(in crate::state) struct QuotaUsage {
     /// The replies to callers' request IDs.
     pub(in crate::state) reply_bytes: u64,
     pub(in crate::state) message_bytes: u64,
+    pub(in crate::state) job_bytes: u64,
 }
 
 impl QuotaUsage {
     pub(in crate::state) fn total_bytes(&self) -> u64 {
-        self.key_bytes + self.reply_bytes + self.message_bytes
+        self.key_bytes + self.reply_bytes + self.message_bytes + self.job_bytes
     }
 
     /// How to make room, given the largest part.
     pub(in crate::state) fn remedy(&self) -> &'static str {
-        if self.key_bytes >= self.reply_bytes.max(self.message_bytes) {
+        if self.job_bytes > self.key_bytes.max(self.reply_bytes).max(self.message_bytes) {
+            "let the jobs and their results finish, or raise the state quota on all nodes"
+        } else if self.key_bytes >= self.reply_bytes.max(self.message_bytes) {
             "delete state, or raise the state quota on all nodes"
         } else if self.reply_bytes >= self.message_bytes {
             "raise the state quota on all nodes, or wait until the recorded replies expire"
@@ -83,11 +87,12 @@ impl QuotaUsage {
     }
 
     pub(in crate::state) fn describe(&self, quota_bytes: u64) -> String {
-        let Self { key_bytes, reply_bytes, message_bytes } = self;
+        let Self { key_bytes, reply_bytes, message_bytes, job_bytes } = self;
+        let jobs = if *job_bytes > 0 { format!(", {job_bytes} for jobs") } else { String::new() };
 
         format!(
             "{} of its {quota_bytes} bytes ({key_bytes} for state, {reply_bytes} for replies to request IDs, \
-             {message_bytes} for unpublished messages)",
+             {message_bytes} for unpublished messages{jobs})",
             self.total_bytes()
         )
     }
@@ -109,6 +114,7 @@ pub(in crate::state) struct PartitionState {
     /// The keys that have a timer.
     pub(in crate::state) timers: DueIndex,
     pub(in crate::state) sends: SendQueues,
+    pub(in crate::state) jobs: JobTable,
     pub(in crate::state) replies: Replies,
     pub(in crate::state) applied: AppliedMessages,
 }
@@ -170,6 +176,11 @@ impl PartitionState {
         self.keys.get(key).cloned().unwrap_or_default()
     }
 
+    /// Whether the key has a state, a timer or a job.
+    pub(in crate::state) fn has_key(&self, key: &Arc<str>) -> bool {
+        self.keys.contains_key(key) || self.jobs.has_key(key)
+    }
+
     pub(in crate::state) fn timer_count(&self) -> usize {
         self.timer_count
     }
@@ -183,6 +194,7 @@ impl PartitionState {
         match kind {
             DueKind::Timer => &self.timers,
             DueKind::Send => &self.sends.due,
+            DueKind::JobResult => &self.jobs.results,
         }
     }
 
@@ -190,17 +202,20 @@ impl PartitionState {
         match kind {
             DueKind::Timer => &mut self.timers,
             DueKind::Send => &mut self.sends.due,
+            DueKind::JobResult => &mut self.jobs.results,
         }
     }
 
-    /// Whether timers and sends must wait, because they could reach a key whose state has not been imported yet.
+    /// Whether timers, sends and jobs must wait, because they could reach a key whose state has not been imported yet.
     pub(in crate::state) fn is_importing(&self) -> bool {
         self.applied.check_import_finished().is_err() && guard::holds(Guard::ImportPauses)
     }
 
     pub(in crate::state) fn usage(&self) -> QuotaUsage {
         let reply_bytes = self.replies.window(false).bytes();
-        QuotaUsage { key_bytes: self.key_bytes, reply_bytes, message_bytes: self.message_bytes }
+        let job_bytes = self.jobs.bytes();
+
+        QuotaUsage { key_bytes: self.key_bytes, reply_bytes, message_bytes: self.message_bytes, job_bytes }
     }
 
     /// All memory, including the replies to generated IDs, and the sends.
@@ -232,6 +247,7 @@ impl PartitionState {
                 Row::Timer { key, timer } => self.replace_timer(key, None, timer, encoded_at),
                 Row::NamedTimer { key, name, timer } => self.replace_timer(key, Some(name), timer, encoded_at),
                 Row::Send(row) => self.sends.apply(row, encoded_at),
+                Row::Job(row) => self.jobs.apply(row, encoded_at),
                 Row::Reply(reply) => self.replies.insert(reply, encoded_at, generated_max_bytes),
                 Row::RepliesDropped { is_generated, age_ms } => {
                     self.replies.mark_dropped_until(is_generated, encoded_at - Duration::from_millis(age_ms));

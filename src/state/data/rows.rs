@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::TimerIdentity;
 use super::imported::{ImportStatus, SourcePosition};
+use super::job::JobRow;
 use super::sends::SendRow;
 use crate::consumer::{LaneId, StreamOrigin, StreamPosition};
 use crate::service::ServiceError;
@@ -69,6 +70,7 @@ pub(in crate::state) enum Row {
         timer: Option<TimerRow>,
     },
     Send(SendRow),
+    Job(JobRow),
     /// The ring whose consumption this one continues. It is encoded as the state of the empty key, followed by that
     /// state's deletion. Older releases therefore ignore it, and a restored ring can be rolled back.
     ///

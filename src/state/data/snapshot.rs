@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::job::JobRow;
+use super::job_table::JobPlace;
 use super::partition::PartitionState;
 use super::rows::{self, MessageId, Row, RowError, TimerRow, age_ms, remaining_ms};
 use super::sends::{InboxPlace, OutgoingPlace, SendRow};
@@ -62,6 +64,7 @@ impl ChunkWriter {
 #[derive(Debug)]
 pub(in crate::state) enum SnapshotCursor {
     Keys(Bound<Arc<str>>),
+    Jobs(Bound<JobPlace>),
     OutgoingSends(Bound<OutgoingPlace>),
     ReceivedSends(Bound<InboxPlace>),
     SendMarks(Bound<PartitionId>),
@@ -112,7 +115,8 @@ impl SnapshotCursor {
         };
 
         match self {
-            Self::Keys(_) => Self::OutgoingSends(Unbounded),
+            Self::Keys(_) => Self::Jobs(Unbounded),
+            Self::Jobs(_) => Self::OutgoingSends(Unbounded),
             Self::OutgoingSends(_) => Self::ReceivedSends(Unbounded),
             Self::ReceivedSends(_) => Self::SendMarks(Unbounded),
             Self::SendMarks(_) => Self::Messages(Unbounded),
@@ -128,6 +132,9 @@ impl SnapshotCursor {
     fn write_part(&mut self, state: &PartitionState, chunk: &mut ChunkWriter, now: Time) -> Result<bool, RowError> {
         match self {
             Self::Keys(start) => write_keys(start, state, chunk, now),
+            Self::Jobs(start) => chunk.add_from(start, state.jobs.all(), |_, stored| {
+                Row::Job(JobRow::Stored { job: Arc::clone(&stored.job), status: Box::new(stored.status(now)) })
+            }),
             Self::OutgoingSends(start) => chunk.add_from(start, state.sends.outgoing(), |&(target, position), send| {
                 Row::Send(SendRow::Outgoing { target, position, send: Arc::clone(send) })
             }),

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead, aligned_delay};
 use crate::service::{Grant, Preparation, Request, ServiceError};
-use crate::state::data::partition::KeyEntry;
+use crate::state::data::partition::PartitionState;
 use crate::state::executor::TurnExecutor;
 use crate::state::full_reply::CallerDetails;
 use crate::state::handler::RawHandler;
@@ -38,7 +38,7 @@ pub(in crate::state) async fn read(executor: &TurnExecutor, grant: &Grant, reque
     check_is_read(&*executor.handler, &request.operation)?;
     executor.store.owned(grant)?.check_takes_calls()?;
 
-    let entry = executor.store.owned(grant)?.data.entry(&key);
+    let digest = digest_of(&executor.store.owned(grant)?.data, &key);
 
     // A watch repeats its read for ever. The calls that wait behind it must have time left.
     let limit = request.remaining / 2;
@@ -52,7 +52,7 @@ pub(in crate::state) async fn read(executor: &TurnExecutor, grant: &Grant, reque
     // These reads would soon displace the turns that an operator looks for.
     executor.recent_turns.discard_last(&key);
 
-    let outcome = inspection::encode(&WatchedOutcome { digest: digest_of(&entry), outcome });
+    let outcome = inspection::encode(&WatchedOutcome { digest, outcome });
     Ok(UncommittedOutcome { outcome, version })
 }
 
@@ -88,7 +88,7 @@ pub(in crate::state) fn wait(
     let seen: KeyDigest = inspection::decode(&request.payload)?;
 
     let mut held = store.owned(grant)?;
-    if digest_of(&held.data.entry(&key)) != seen {
+    if digest_of(&held.data, &key) != seen {
         return Ok(None);
     }
 
@@ -108,13 +108,19 @@ pub(in crate::state) fn wait(
     })))
 }
 
-fn digest_of(entry: &KeyEntry) -> KeyDigest {
+fn digest_of(data: &PartitionState, key: &Arc<str>) -> KeyDigest {
+    let entry = data.entry(key);
     let mut hasher = Xxh3Default::new();
     entry.state.hash(&mut hasher);
 
     for timer in entry.timers.all() {
         timer.name.hash(&mut hasher);
         timer.due_at.as_nanos().hash(&mut hasher);
+    }
+
+    for stored in data.jobs.of_key(key) {
+        stored.job.id.get().hash(&mut hasher);
+        stored.progress.as_ref().map(|_| stored.progress_changes).hash(&mut hasher);
     }
 
     KeyDigest(hasher.finish())

@@ -18,7 +18,7 @@ pub(crate) fn aligned_delay(now: Time, delay: Duration) -> Duration {
     delay.saturating_sub(Duration::from_nanos((now + delay).as_nanos() % STEP_NANOS))
 }
 
-/// A hash of a key's state and timers.
+/// A hash of a key's state, timers and jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeyDigest(pub(super) u64);
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
 use nats_ring::health::{Alert, Usage};
 use nats_ring::node::RejoinSettings;
-use nats_ring::state::{StateClient, StateHandler, Stateful, Turn, request_id};
+use nats_ring::state::{
+    JobAttempt, JobError, JobResult, NewJob, StateClient, StateHandler, Stateful, Turn, request_id,
+};
 use nats_ring::testing::{TestRing, TestRingBuilder};
 use nats_ring::types::{Clock, Consistency, Factor, RequestId, Time};
 use nats_ring::{Bytes, CallError, Request, Ring, ServiceError, async_trait};
@@ -19,6 +21,10 @@ pub const MILLISECOND: Duration = Duration::from_millis(1);
 pub const THREE: [&str; 3] = ["a", "b", "c"];
 /// The label of a timer's run.
 pub const TIMER: &str = "timer";
+/// The label of a result's run.
+pub const RESULT: &str = "result";
+/// How many jobs of the operation `work` a node runs at once.
+pub const WORK_LIMIT: usize = 4;
 /// The timer of a key with this prefix never finishes.
 pub const HANGING: &str = "hanging";
 
@@ -26,6 +32,9 @@ pub const HANGING: &str = "hanging";
 pub struct Account {
     pub count: i64,
     pub timers_fired: u32,
+    /// The name of each job that has ended, and the start of its result or error.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub results: Vec<(String, Result<String, String>)>,
     padding: String,
     ratio: f64,
 }
@@ -49,6 +58,9 @@ struct Script {
     send: Vec<(String, String, Value)>,
     /// Sends this whole script to each of these keys.
     repeats_at: Vec<String>,
+    cancels_jobs: bool,
+    /// Names, each with its `JobScript`, or null to cancel it.
+    jobs: Vec<(String, Value)>,
     /// Subjects and bodies.
     publish: Vec<(String, String)>,
     headers: Vec<(String, String)>,
@@ -56,6 +68,40 @@ struct Script {
     fails: Option<String>,
     panics: bool,
     reply_padding_bytes: usize,
+    /// Replies with the progress of this job instead.
+    shows_progress_of: Option<String>,
+}
+
+/// How a job is started, and what each attempt does. Its result is its attempt's number.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct JobScript {
+    /// `work` by default.
+    operation: Option<String>,
+    timeout_ms: Option<u64>,
+    attempts: Option<u32>,
+    #[serde(rename = "padding")]
+    _padding: String,
+    label: String,
+    /// Reports the numbers from 1 to this as its progress, one each millisecond.
+    steps: u32,
+    progress_bytes: Option<usize>,
+    sleep_ms: u64,
+    /// How many attempts fail.
+    failures: u32,
+    retry_after_ms: Option<u64>,
+    panics: bool,
+    result_padding_bytes: usize,
+}
+
+impl JobScript {
+    fn new_job(body: &Value) -> NewJob {
+        let script = Self::deserialize(body).unwrap();
+        let job = NewJob::new(script.operation.as_deref().unwrap_or("work"), body.to_string());
+
+        let job = script.timeout_ms.into_iter().fold(job, |job, ms| job.timeout(Duration::from_millis(ms)));
+        script.attempts.into_iter().fold(job, NewJob::attempts)
+    }
 }
 
 /// One start of the handler.
@@ -76,6 +122,9 @@ pub struct Scripted {
     clock: Arc<dyn Clock>,
     runs: Arc<Mutex<Vec<Run>>>,
     fails_timers: Arc<AtomicBool>,
+    fails_results: Arc<AtomicBool>,
+    /// Each running job has a clone.
+    running_jobs: Arc<Mutex<Arc<()>>>,
 }
 
 impl Scripted {
@@ -85,6 +134,14 @@ impl Scripted {
 
     pub fn set_fails_timers(&self, fails: bool) {
         self.fails_timers.store(fails, Ordering::SeqCst);
+    }
+
+    pub fn set_fails_results(&self, fails: bool) {
+        self.fails_results.store(fails, Ordering::SeqCst);
+    }
+
+    pub fn running_jobs(&self) -> usize {
+        Arc::strong_count(&self.running_jobs.lock().unwrap()) - 1
     }
 
     fn record(&self, turn: &Turn<Account>, label: &str) {
@@ -124,6 +181,12 @@ impl StateHandler for Scripted {
         }
 
         assert!(!script.panics, "the script panics");
+
+        if let Some(name) = &script.shows_progress_of {
+            let progress = turn.jobs().get(name).map_or("-1", |job| job.progress().unwrap_or("0"));
+            return Ok(progress.to_owned().into());
+        }
+
         Ok(format!("{count}{}", " ".repeat(script.reply_padding_bytes)).into())
     }
 
@@ -138,6 +201,54 @@ impl StateHandler for Scripted {
 
         match self.fails_timers.load(Ordering::SeqCst) {
             true => Err(ServiceError::new("unavailable", "the mail server is down")),
+            false => Ok(()),
+        }
+    }
+
+    async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError> {
+        let script: JobScript = job.json()?;
+        let _running = Arc::clone(&self.running_jobs.lock().unwrap());
+
+        self.runs.lock().unwrap().push(Run {
+            key: job.key().to_owned(),
+            label: script.label,
+            id: job.id(),
+            at: self.clock.now(),
+            sender: None,
+            timer_name: None,
+            trace: nats_ring::rpc::current_trace(),
+        });
+
+        for step in 1..=script.steps {
+            job.set_progress(&step)?;
+            tokio::time::sleep(MILLISECOND).await;
+        }
+
+        if let Some(bytes) = script.progress_bytes {
+            tokio::time::sleep(SECOND).await;
+            job.set_progress(&"x".repeat(bytes))?;
+        }
+
+        tokio::time::sleep(Duration::from_millis(script.sleep_ms)).await;
+        assert!(!script.panics, "the script panics");
+
+        if job.attempt() <= script.failures {
+            let delay = script.retry_after_ms.map(Duration::from_millis);
+            return Err(delay.into_iter().fold(JobError::new("the bank is closed"), JobError::retry_after));
+        }
+
+        Ok(format!("{}{}", job.attempt(), " ".repeat(script.result_padding_bytes)).into())
+    }
+
+    async fn job_result(&self, turn: &mut Turn<Account>, result: JobResult) -> Result<(), ServiceError> {
+        self.record(turn, RESULT);
+        assert!(!turn.jobs().contains_key(result.name()));
+
+        let outcome = result.json::<u32>()?.map(|attempt| attempt.to_string()).map_err(str::to_owned);
+        turn.state_or_default().results.push((result.name().to_owned(), outcome));
+
+        match self.fails_results.load(Ordering::SeqCst) {
+            true => Err(ServiceError::bad_request("cannot read the receipt")),
             false => Ok(()),
         }
     }
@@ -185,6 +296,17 @@ fn add_effects(turn: &mut Turn<Account>, script: &Script) {
         turn.send(key, operation, script.to_string());
     }
 
+    if script.cancels_jobs {
+        turn.cancel_jobs();
+    }
+
+    for (name, job) in &script.jobs {
+        match job {
+            Value::Null => turn.cancel_job(name),
+            job => turn.start_job(name, JobScript::new_job(job)),
+        }
+    }
+
     for (subject, body) in &script.publish {
         turn.publish_with_headers(subject, script.headers.clone(), body.clone());
     }
@@ -200,7 +322,13 @@ impl Fixture {
     /// A ring without nodes.
     pub fn with(builder: TestRingBuilder) -> Self {
         let ring = builder.build();
-        let handler = Scripted { clock: ring.clock(), runs: Arc::default(), fails_timers: Arc::default() };
+        let handler = Scripted {
+            clock: ring.clock(),
+            runs: Arc::default(),
+            fails_timers: Arc::default(),
+            fails_results: Arc::default(),
+            running_jobs: Arc::default(),
+        };
 
         Self { ring, handler, _data_dir: None }
     }
@@ -244,7 +372,9 @@ impl Fixture {
     }
 
     pub fn service(&self) -> Stateful<Scripted> {
-        Stateful::new(self.handler.clone()).operations(["run"]).reads(["read"]).publish(["events.>", "unstored.*"])
+        let service = Stateful::new(self.handler.clone()).operations(["run"]).reads(["read"]);
+
+        service.publish(["events.>", "unstored.*"]).jobs([("work", WORK_LIMIT), ("other", 100)])
     }
 
     pub async fn start(&self, names: &[&str]) {

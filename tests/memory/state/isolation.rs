@@ -175,7 +175,7 @@ async fn a_full_key_that_only_waits_does_not_hide_the_failing_keys_of_its_node()
         fixture.run("ann", send_to(key, &json!({"fails": "sold_out"}))).await.unwrap();
     }
 
-    fixture.until("the alert", || fixture.has_alert("2 timers and sends are failing on this node")).await;
+    fixture.until("the alert", || fixture.has_alert("2 background turns are failing on this node")).await;
     assert!(fixture.has_alert("keeps failing: the count is 0"));
 }
 
@@ -333,7 +333,7 @@ async fn the_alert_names_the_operation_whose_slow_sends_take_all_slots() {
     fixture.run("ann", json!({"send": sends})).await.unwrap();
 
     fixture.ring.advance(SECOND * 17).await;
-    assert!(fixture.has_alert("4 of the 4 running timers and sends are 'pay'"));
+    assert!(fixture.has_alert("4 of the 4 running background turns are 'pay'"));
     fixture.until("the alert ends", || !fixture.has_alert("overdue")).await;
 }
 

@@ -5,6 +5,7 @@ mod fixture;
 mod full_disk;
 mod inspection;
 mod isolation;
+mod jobs;
 mod limits;
 mod messages;
 mod moves;

@@ -1,22 +1,16 @@
 //! Callers that make payments, and accounts that cannot take them for a while.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
-use nats_ring::state::StateClient;
 use nats_ring::{BoxError, Ring};
 
 use super::BankRing;
 use super::bank::{ACCOUNTS, Payment};
 use crate::workers::LEASE;
+use crate::workers::quota::{fill_partition, free_partitions};
 
 const THINK_TIME_MAX: Duration = Duration::from_millis(500);
-
-/// A key in the account's partition.
-fn ballast_of(account: &str) -> String {
-    format!("{{{account}}}ballast")
-}
 
 fn draw_payment(ring: &BankRing) -> Payment {
     Payment {
@@ -49,7 +43,11 @@ pub(super) async fn make_trouble(ring: &BankRing) -> Infallible {
 
         match ring.rng.hits(0.7) {
             true => *ring.workload.failing.lock().unwrap() = Some(account),
-            false => _ = ring.through_any_node(async |node| fill_partition(ring, node, account).await).await,
+            false => {
+                _ = ring
+                    .through_any_node(async |node| fill_partition(node, ring.workload.quota_bytes, account).await)
+                    .await
+            }
         }
 
         ring.wait_up_to(LEASE * 2).await;
@@ -57,26 +55,8 @@ pub(super) async fn make_trouble(ring: &BankRing) -> Infallible {
     }
 }
 
-async fn fill_partition(ring: &BankRing, node: &Ring, account: &str) {
-    let client = StateClient::new(Arc::new(node.clone()));
-    let mut bytes = 0;
-
-    for step in (1..=ring.workload.quota_bytes.ilog2()).map(|shift| ring.workload.quota_bytes as usize >> shift) {
-        let ballast = format!("\"{}\"", "x".repeat(bytes + step));
-
-        if client.set(&ballast_of(account), &ballast).await.is_ok() {
-            bytes += step;
-        }
-    }
-}
-
 pub(super) async fn end_trouble(ring: &BankRing, node: &Ring) -> Result<(), BoxError> {
-    let client = StateClient::new(Arc::new(node.clone()));
     *ring.workload.failing.lock().unwrap() = None;
 
-    for ballast in client.list("{", None, ACCOUNTS.len()).await?.keys {
-        client.delete(&ballast.key).await?;
-    }
-
-    Ok(())
+    free_partitions(node).await
 }

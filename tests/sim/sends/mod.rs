@@ -11,18 +11,17 @@ mod load;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use nats_ring::state::{KeyReport, SimulatedBackup, StateClient};
-use nats_ring::testing::{BusFaults, TestRing};
+use nats_ring::testing::TestRing;
 use nats_ring::types::guard::Guard;
 use nats_ring::{BoxError, Ring};
 
 use bank::{ACCOUNTS, Bank, EXACTLY_ONCE, Ledger};
 
 use crate::seeds;
-use crate::workers::faults::{self, Fault, LOSSLESS, RESTARTS};
-use crate::workers::{LEASE, Storage, Verdict, WorkerRing, Workload, ensure, log, retry};
+use crate::workers::backups::{EXPORT_FINISHES, export_through_faults, import_through_fault};
+use crate::workers::{Storage, Verdict, WorkerRing, Workload, ensure, log, retry, simulate};
 
 /// The seeds that run by default: each kind of storage at both consistency levels.
 const FEW: Range<u64> = 0..6;
@@ -33,7 +32,6 @@ const RESTORED_QUOTA_BYTES: u64 = 1024 * 1024;
 const SENDS_MIN: usize = 10;
 
 const PROGRESS: &str = "all sends and timers finish";
-const EXPORT_FINISHES: &str = "a busy ring without faults is exported at the first attempt";
 const EXPORT_IS_EXACT: &str = "an export has each send once";
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
@@ -72,51 +70,6 @@ async fn start_ring(seed: u64, number: u64, quota_bytes: u64) -> Result<BankRing
 
     ring.settle().await?;
     Ok(ring)
-}
-
-async fn inject_fault(ring: &BankRing) -> Verdict {
-    match ring.storage {
-        _ if ring.workload.has_one_replica => {
-            faults::inject_one(ring, &[Fault::PowerFailure, Fault::PowerFailure, Fault::Drain]).await
-        }
-        _ if ring.rng.hits(0.3) => faults::inject_one(ring, &[Fault::CrashOnBadNetwork]).await,
-        Storage::Memory => faults::inject_one(ring, &LOSSLESS).await,
-        _ if ring.rng.hits(0.3) => faults::inject_one(ring, &[Fault::PowerFailure]).await,
-        _ => faults::inject_one(ring, &[&LOSSLESS[..], &RESTARTS].concat()).await,
-    }
-}
-
-/// Returns the exports that have succeeded.
-async fn export_through_faults(ring: &BankRing) -> Result<Vec<SimulatedBackup>, String> {
-    let export = async |hold| {
-        ring.through_any_node(async |node| SimulatedBackup::export(node, ring.rng.number(), hold).await).await
-    };
-
-    ring.ring.set_bus_faults(BusFaults { delay: Duration::from_millis(20), ..BusFaults::default() });
-    ring.wait_up_to(LEASE / 2).await;
-
-    let first = export(LEASE).await.unwrap();
-    let mut backups = vec![first.map_err(|error| format!("{EXPORT_FINISHES}: {error}"))?];
-
-    inject_fault(ring).await?;
-
-    let export_repeatedly = async {
-        loop {
-            // The short hold ends too early.
-            let hold = ring.choose(&[LEASE, Duration::from_millis(10)]).unwrap();
-
-            backups.extend(export(hold).await.and_then(Result::ok));
-            ring.wait_up_to(LEASE).await;
-        }
-    };
-
-    tokio::select! {
-        biased;
-        verdict = inject_fault(ring) => verdict?,
-        () = export_repeatedly => {}
-    }
-
-    Ok(backups)
 }
 
 async fn read_idle_states(node: &Ring, keys: &[&'static str]) -> Result<Vec<(&'static str, String)>, BoxError> {
@@ -191,28 +144,12 @@ async fn restore(seed: u64, backup: &SimulatedBackup) -> Verdict {
     let ring = start_ring(seed, 1, RESTORED_QUOTA_BYTES).await?;
     let _log = std::env::var_os("SIM_LOG").map(|_| log::print_with(ring.ring.clock()));
 
-    let import = async || {
-        ring.wait_up_to(LEASE).await;
-        retry(&ring, "an import finishes", async |node| backup.import(node).await).await
-    };
-
-    let (recovered, imported) = futures::join!(inject_fault(&ring), import());
-    recovered.and(imported)?;
-
-    // An operator may not know that the import has finished.
-    import().await?;
+    import_through_fault(&ring, backup).await?;
 
     let exported = Ledger::of(&ACCOUNTS, backup.states()).sends();
     let restored = check_at_rest(&ring).await?.sends();
 
     ensure(restored >= exported, "an import loses no state", || format!("{restored} of {exported} sends"))
-}
-
-fn simulate(run: impl Future<Output = Verdict>) -> Verdict {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let (verdict, broken) = crate::panics::watch(|| runtime.block_on(run));
-
-    broken.map_or(verdict, Err)
 }
 
 fn run_bank_seed(seed: u64) -> Verdict {
@@ -223,15 +160,8 @@ fn run_isolation_seed(seed: u64) -> Verdict {
     simulate(isolation::run(seed))
 }
 
-/// `SIM_GUARDS` names guards to switch off, to find a seed that needs them.
 fn assert_seeds_pass(default_seeds: Range<u64>, run_seed: fn(u64) -> Verdict) {
-    let _off = nats_ring::types::guard::without(&crate::guards::asked().concat());
-    let seeds = seeds::selected("SIM_SEND_SEEDS", default_seeds);
-
-    let fails = |seed: &u64| run_seed(*seed).inspect_err(|violation| println!("seed {seed}: {violation}")).is_err();
-    let failed = Vec::from_iter(seeds.clone().filter(fails));
-
-    assert!(failed.is_empty(), "{failed:?} of {seeds:?} failed; replay one with: SIM_LOG=1 make sim-sends SEEDS=a..b");
+    seeds::assert_all_pass(seeds::selected("SIM_SEND_SEEDS", default_seeds), "sim-sends", run_seed);
 }
 
 #[test]

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use nats_ring::testing::{BusFaults, Link, LinkShape};
+use nats_ring::types::Factor;
 
-use super::{KEYS, LEASE, Verdict, WorkerRing, Workload};
+use super::{KEYS, LEASE, Storage, Verdict, WorkerRing, Workload};
 
 const NODES_MIN: usize = 3;
 const NODES_MAX: usize = 5;
@@ -74,6 +75,19 @@ pub(crate) async fn inject_one(world: &WorkerRing<impl Workload>, choices: &[Fau
 
     world.ring.set_bus_faults(BusFaults::default());
     world.settle().await
+}
+
+/// Injects any fault that the ring's storage and replicas must survive.
+pub(crate) async fn inject_survivable(ring: &WorkerRing<impl Workload>) -> Verdict {
+    match ring.storage {
+        _ if ring.workload.replicas() == Factor::new(1).ok() => {
+            inject_one(ring, &[Fault::PowerFailure, Fault::PowerFailure, Fault::Drain]).await
+        }
+        _ if ring.rng.hits(0.3) => inject_one(ring, &[Fault::CrashOnBadNetwork]).await,
+        Storage::Memory => inject_one(ring, &LOSSLESS).await,
+        _ if ring.rng.hits(0.3) => inject_one(ring, &[Fault::PowerFailure]).await,
+        _ => inject_one(ring, &[&LOSSLESS[..], &RESTARTS].concat()).await,
+    }
 }
 
 fn unreliable_network(world: &WorkerRing<impl Workload>) -> BusFaults {

@@ -1,7 +1,9 @@
 //! A ring of workers under test, and its `faults`. The simulations of state and of streams each give it a workload.
 
+pub(super) mod backups;
 pub(super) mod faults;
 pub(super) mod log;
+pub(super) mod quota;
 pub(super) mod server;
 
 use std::cell::{Cell, RefCell};
@@ -28,6 +30,14 @@ pub(super) type Verdict = Result<(), String>;
 
 pub(super) fn ensure(holds: bool, invariant: &str, details: impl FnOnce() -> String) -> Verdict {
     if holds { Ok(()) } else { Err(format!("{invariant}: {}", details())) }
+}
+
+/// Runs on a paused clock. A panic in any task is a violation too.
+pub(super) fn simulate(run: impl Future<Output = Verdict>) -> Verdict {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let (verdict, broken) = crate::panics::watch(|| runtime.block_on(run));
+
+    broken.map_or(verdict, Err)
 }
 
 /// The service that the nodes run, with the history that they share.

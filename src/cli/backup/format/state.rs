@@ -1,8 +1,8 @@
-//! The records of a stateful ring: a key's state and timers, an unpublished message, a waiting send, or a partition's
-//! stream position.
+//! The records of a stateful ring: a key's state and timers, an unpublished message, a waiting send, a job, or a
+//! partition's stream position.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -16,13 +16,15 @@ use super::reader::Record;
 use crate::cache::{MAX_VALUE_BYTES, check_key};
 use crate::consumer::StreamOrigin;
 use crate::state::{
-    FileSummary, KeyItem, MessageId, NAMED_TIMERS_MAX, OutgoingMessage, SendItem, SourcePosition, TimerUpdate,
-    check_timer_name,
+    DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, FileSummary, JobItem, JobSpec, KeyItem, MessageId, NAMED_TIMERS_MAX,
+    OutgoingMessage, SendItem, SourcePosition, TimerUpdate, check_timer_name,
 };
 use crate::types::{RequestId, SharedSort};
 
-const EXPECTED_FIELDS: &str =
-    r#"expected "key" with "state" or "timer_at" or "timers", "key" with "message" or "send", or "stream_position""#;
+const EXPECTED_FIELDS: &str = concat!(
+    r#"expected "key" with "state" or "timer_at" or "timers", "key" with "message" or "send" or "job", "#,
+    r#"or "stream_position""#
+);
 
 /// Appends the item's line. Its timers count from `now`.
 pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &KeyItem, now: SystemTime) {
@@ -48,6 +50,7 @@ pub(in crate::cli::backup) fn write_item(out: &mut Vec<u8>, key: &str, item: &Ke
             write_timers(out, timers, now);
         }
         KeyItem::Send(send) => write_send(out, send),
+        KeyItem::Job(job) => write_job(out, job),
         KeyItem::Message { id, content } => {
             out.extend_from_slice(br#","message":{"id":"#);
             write_json(out, id);
@@ -115,6 +118,43 @@ fn write_send(out: &mut Vec<u8>, send: &SendItem) {
     out.push(b'}');
 }
 
+fn write_job(out: &mut Vec<u8>, JobItem { name, id, spec, failures, outcome }: &JobItem) {
+    out.extend_from_slice(br#","job":{"name":"#);
+    write_json(out, &**name);
+    write_id(out, *id);
+
+    out.extend_from_slice(br#","operation":"#);
+    write_json(out, &*spec.operation);
+
+    out.extend_from_slice(br#","timeout":"#);
+    write_json(out, &spec.timeout.as_secs_f64());
+
+    out.extend_from_slice(br#","attempts":"#);
+    write_json(out, &spec.attempts);
+
+    out.extend_from_slice(br#","failures":"#);
+    write_json(out, failures);
+
+    out.extend_from_slice(br#","body":"#);
+    write_bytes(out, &spec.body);
+
+    match outcome {
+        // The result has an object of its own, because it may need another encoding than the body.
+        Some(Ok(result)) => {
+            out.extend_from_slice(br#","result":{"body":"#);
+            write_bytes(out, result);
+            out.push(b'}');
+        }
+        Some(Err(cause)) => {
+            out.extend_from_slice(br#","error":"#);
+            write_json(out, cause);
+        }
+        None => {}
+    }
+
+    out.push(b'}');
+}
+
 pub(in crate::cli::backup) fn write_position(
     out: &mut Vec<u8>,
     position: &SourcePosition,
@@ -144,6 +184,8 @@ struct StateFields<'a> {
     timers: Vec<TimerFields>,
     #[serde(borrow)]
     send: Option<ExportedSendFields<'a>>,
+    #[serde(borrow)]
+    job: Option<ExportedJobFields<'a>>,
     #[serde(borrow)]
     message: Option<MessageFields<'a>>,
     stream_position: Option<SourcePosition>,
@@ -182,6 +224,33 @@ struct ExportedSendFields<'a> {
     encoding: Option<Encoding>,
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ExportedJobFields<'a> {
+    name: String,
+    id: Option<String>,
+    operation: String,
+    /// In seconds.
+    timeout: Option<f64>,
+    attempts: Option<u32>,
+    #[serde(default)]
+    failures: u32,
+    #[serde(borrow)]
+    body: &'a RawValue,
+    encoding: Option<Encoding>,
+    #[serde(borrow)]
+    result: Option<JobResultFields<'a>>,
+    error: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JobResultFields<'a> {
+    #[serde(borrow)]
+    body: &'a RawValue,
+    encoding: Option<Encoding>,
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli::backup) struct TimerRecord {
     name: Option<Arc<str>>,
@@ -206,6 +275,10 @@ pub(in crate::cli::backup) enum StateRecord {
         key: Bytes,
         send: SendItem,
     },
+    Job {
+        key: Bytes,
+        job: JobItem,
+    },
     Position {
         position: SourcePosition,
         origin: Option<StreamOrigin>,
@@ -229,6 +302,7 @@ impl StateRecord {
             Self::Send { key, send } => {
                 (key, KeyItem::Send(SendItem { position: MessageId::of_line(line), ..send.clone() }))
             }
+            Self::Job { key, job } => (key, KeyItem::Job(job.clone())),
             Self::Position { .. } => return None,
         };
 
@@ -240,34 +314,52 @@ impl Record for StateRecord {
     const KIND: RingKind = RingKind::State;
 
     fn parse(line: &str, now: SystemTime) -> Result<Self, String> {
-        let StateFields { key, state, encoding, timer_at, timer_id, timers, send, message, stream_position, origin } =
-            parse_object(line)?;
+        let StateFields {
+            key,
+            state,
+            encoding,
+            timer_at,
+            timer_id,
+            timers,
+            send,
+            job,
+            message,
+            stream_position,
+            origin,
+        } = parse_object(line)?;
         let has_entry = state.is_some() || timer_at.is_some() || !timers.is_empty();
 
-        match (key, has_entry, message, send, stream_position) {
-            (Some(key), true, None, None, None) => Ok(Self::Entry {
+        match (key, has_entry, message, send, job, stream_position) {
+            (Some(key), true, None, None, None, None) => Ok(Self::Entry {
                 key: read_key(key)?,
                 state: state.map(|raw| read_state(raw, encoding)).transpose()?,
                 timers: read_timers(timer_at.map(|at| TimerFields { name: None, at, id: timer_id }), timers, now)?,
             }),
-            (Some(key), false, Some(MessageFields { id, subject, headers, body, encoding }), None, None) => {
+            (Some(key), false, Some(MessageFields { id, subject, headers, body, encoding }), None, None, None) => {
                 let body = read_body(body, encoding)?;
                 Ok(Self::Message { key: read_key(key)?, id, content: OutgoingMessage { subject, headers, body } })
             }
-            (Some(key), false, None, Some(send), None) => {
+            (Some(key), false, None, Some(send), None, None) => {
                 Ok(Self::Send { key: read_key(key)?, send: read_send(send)? })
             }
-            (None, false, None, None, Some(position)) => match position.partition.get() < position.partitions.get() {
-                true => Ok(Self::Position { position, origin }),
-                false => Err("field \"partition\" must be less than \"partitions\"".to_owned()),
-            },
+            (Some(key), false, None, None, Some(job), None) => {
+                Ok(Self::Job { key: read_key(key)?, job: read_job(job)? })
+            }
+            (None, false, None, None, None, Some(position)) => {
+                match position.partition.get() < position.partitions.get() {
+                    true => Ok(Self::Position { position, origin }),
+                    false => Err("field \"partition\" must be less than \"partitions\"".to_owned()),
+                }
+            }
             _ => Err(EXPECTED_FIELDS.to_owned()),
         }
     }
 
     fn key(&self) -> Option<&[u8]> {
         match self {
-            Self::Entry { key, .. } | Self::Message { key, .. } | Self::Send { key, .. } => Some(key),
+            Self::Entry { key, .. } | Self::Message { key, .. } | Self::Send { key, .. } | Self::Job { key, .. } => {
+                Some(key)
+            }
             Self::Position { .. } => None,
         }
     }
@@ -277,13 +369,14 @@ impl Record for StateRecord {
             Self::Entry { state, .. } => state.as_deref().map_or(0, str::len),
             Self::Message { content, .. } => content.body.len(),
             Self::Send { send, .. } => send.body.len(),
+            Self::Job { job, .. } => job.spec.body.len() + job.outcome.iter().flatten().map(Bytes::len).sum::<usize>(),
             Self::Position { .. } => 0,
         }
     }
 
-    /// A send has its position.
+    /// A send has its position, and a job its name.
     fn needs_order(&self) -> bool {
-        !matches!(self, Self::Send { .. })
+        !matches!(self, Self::Send { .. } | Self::Job { .. })
     }
 
     fn summarize(&self, line: u64, summary: &mut FileSummary) {
@@ -333,6 +426,27 @@ fn read_send(
     let id = read_id("id", id)?;
 
     Ok(SendItem { is_outgoing, peer: peer.into(), operation, body, id, position: MessageId::default() })
+}
+
+fn read_job(fields: ExportedJobFields<'_>) -> Result<JobItem, String> {
+    let ExportedJobFields { name, id, operation, timeout, attempts, failures, body, encoding, result, error } = fields;
+
+    let spec = JobSpec {
+        operation: operation.into(),
+        body: read_body(body, encoding)?,
+        timeout: timeout
+            .map_or(DEFAULT_JOB_TIMEOUT, |seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default()),
+        attempts: attempts.unwrap_or(DEFAULT_JOB_ATTEMPTS),
+    };
+    spec.check(&name)?;
+
+    let outcome = match (result, error) {
+        (Some(_), Some(_)) => return Err("field \"job\" has both \"result\" and \"error\"".to_owned()),
+        (Some(result), None) => Some(Ok(read_body(result.body, result.encoding)?)),
+        (None, error) => error.map(|cause| Err(format!("{cause:.400}"))),
+    };
+
+    Ok(JobItem { name: name.into(), id: read_id("id", id)?, spec, failures, outcome })
 }
 
 /// An export writes every body as a string. Any other JSON stands for its own text, and null for an empty body, as in a

@@ -12,6 +12,8 @@ const REFRESH_MS = 1000;
 /** @typedef {{kind: string, name: string | null, peer?: string | null, sequence: number | null}} Cause */
 /** @typedef {{attempts: number, last_error: string | null, next_attempt: number, waits_for?: string | null}} Retry */
 /** @typedef {Cause & Retry & {count: number}} Waiting */
+/** @typedef {{name: string, operation: string, stage: string, obstacle: string | null}} JobStage */
+/** @typedef {JobStage & Retry & {progress: string | null}} Job */
 /** @typedef {Cause & {attempt: number, outcome: string, age: number, duration: number}} Turn */
 /** @typedef {{prefix: string, failing: boolean, keys: Summary[], cursor: string | null, isLoading: boolean}} Listing */
 
@@ -123,6 +125,7 @@ function renderStatus(status) {
 /** @returns {void} */
 function renderNoState() {
   render("state-facts");
+  render("state-jobs");
   renderActivity([], []);
   field("state-value").value = "";
 }
@@ -147,6 +150,19 @@ function describeWaiting(work) {
   });
 }
 
+/** @param {Job} job @returns {Element} */
+function describeJob(job) {
+  const failure = { "Failed attempts": number(job.attempts), "Last error": errorText(job.last_error) };
+  const start = job.obstacle ? { "Cannot start": job.obstacle } : { "Next attempt": describeTimer(job.next_attempt) };
+
+  return facts({
+    Job: `${job.name} (${job.operation}): ${job.stage}`,
+    ...(job.progress !== null && { Progress: job.progress }),
+    ...(job.last_error !== null && failure),
+    ...(job.stage === "waiting" && start),
+  });
+}
+
 /** @param {Waiting[]} waiting @param {Turn[]} turns @returns {void} */
 function renderActivity(waiting, turns) {
   const rows = turns.map((turn) => [
@@ -164,11 +180,12 @@ function renderActivity(waiting, turns) {
 
 /** @param {string} text The response for one key. @returns {void} */
 function renderState(text) {
-  const { timer, timers = {}, pending_messages, waiting = [], turns = [] } = JSON.parse(text);
+  const { timer, timers = {}, pending_messages, jobs = [], waiting = [], turns = [] } = JSON.parse(text);
   const named = Object.entries(timers).map(([name, seconds]) => [`Timer ${name}`, describeTimer(seconds)]);
   const allTimers = { Timer: describeTimer(timer), ...Object.fromEntries(named) };
 
   render("state-facts", facts({ ...allTimers, "Unpublished messages": number(pending_messages) }));
+  render("state-jobs", ...jobs.map(describeJob));
   renderActivity(waiting, turns);
 
   // The state is the last field. It is cut from the text, because parsing would round large numbers.
@@ -215,7 +232,7 @@ export function setUpState() {
   byId("state-delete").addEventListener("click", () => {
     byId("state-delete").hidden = true;
     byId("state-confirm").hidden = false;
-    render("state-result", "This deletes the key's state and timers, and cannot be undone.");
+    render("state-result", "This deletes the key's state, timers and jobs, and cannot be undone.");
     byId("state-close").focus();
   });
 }

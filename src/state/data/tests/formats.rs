@@ -9,6 +9,7 @@ use proptest::test_runner::RngSeed;
 use crate::service::{Form, Request, ServiceError};
 use crate::state::data::ids::TimerIdentity;
 use crate::state::data::imported::ImportStatus;
+use crate::state::data::job::{JobRow, JobStatus};
 use crate::state::data::partition::PartitionState;
 use crate::state::data::replies::{CallIdentity, request_id};
 use crate::state::data::rows::{self, MarkRow, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
@@ -59,6 +60,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         "lanes":[{"lane":"7","sequence":3,"time_ns":"70","dead_letter":true}]}"#;
     let identity = TimerIdentity::with_turn_id(RequestId::from_u128(1 << 127 | 7));
     let rejection = Err(Box::new(ServiceError::new("sold_out", "no")));
+    let job_status = |status| vec![Row::Job(JobRow::Status { key: key(), name: "n".into(), status: Box::new(status) })];
+    let failed = JobStatus { failures: 2, last_error: Some("no".to_owned()), delay_ms: 1500, outcome: None };
 
     vec![
         ("version", vec![Row::Version(version)]),
@@ -96,6 +99,11 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ("send-mark", vec![Row::Send(SendRow::Mark { source: partition, through: id })]),
         ("send-finished", vec![Row::Send(SendRow::Finished { key: key(), position: id })]),
         ("sends-discarded", vec![Row::Send(SendRow::Discarded { key: key(), targets: vec![partition] })]),
+        ("job", vec![Row::Job(JobRow::Stored { job: super::job().into(), status: Box::default() })]),
+        ("job-failed", job_status(failed)),
+        ("job-result", job_status(JobStatus { outcome: Some(Ok("42".into())), ..JobStatus::default() })),
+        ("job-error", job_status(JobStatus { outcome: Some(Err("no".to_owned())), ..JobStatus::default() })),
+        ("job-removed", vec![Row::Job(JobRow::Removed { key: key(), name: "n".into() })]),
     ]
 }
 

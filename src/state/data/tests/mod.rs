@@ -10,6 +10,18 @@ fn origin() -> crate::consumer::StreamOrigin {
         .unwrap()
 }
 
+fn job() -> super::job::KeyJob {
+    let timeout = std::time::Duration::from_millis(1500);
+
+    super::job::KeyJob {
+        key: "k".into(),
+        name: "n".into(),
+        id: crate::types::RequestId::from_u128(7),
+        spec: super::job::JobSpec { operation: "o".into(), body: "1".into(), timeout, attempts: 10 },
+        trace: Some("t".to_owned()),
+    }
+}
+
 fn send() -> super::sends::KeySend {
     super::sends::KeySend {
         from: "j".into(),

@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::service::ReplicatedChange;
 use crate::state::data::change::{FinishedTurn, PlannedChange};
 use crate::state::data::due::AttemptQueue;
+use crate::state::data::job::{JobRow, JobStatus, KeyJob};
 use crate::state::data::partition::PartitionState;
 use crate::state::data::rows::{self, MessageId, OutgoingMessage, ReplyRow, Row};
 use crate::state::data::sends::{KeySend, SendRow};
@@ -41,6 +42,10 @@ impl Owner {
                 vec![Row::Position(serde_json::from_value(position).unwrap())]
             }
             _ if self.rng.hits(0.02) => vec![Row::Origin(super::origin())],
+            _ if self.rng.hits(0.2) => {
+                let status = Box::new(self.draw_job_status());
+                vec![Row::Job(JobRow::Status { key: self.draw_key(), name: self.draw_job_name(), status })]
+            }
             _ if self.rng.hits(0.3) => self.draw_delivery(version),
             _ => PlannedChange::of(self.draw_turn(), &self.data, version).rows,
         };
@@ -64,6 +69,8 @@ impl Owner {
             discards_sends: rng.hits(0.1),
             messages: vec![message; rng.up_to(2) as usize],
             discards_messages: rng.hits(0.1),
+            cancels_jobs: rng.hits(0.1),
+            cancelled_jobs: vec![self.draw_job_name()],
             ..TurnEffects::default()
         };
 
@@ -71,8 +78,11 @@ impl Owner {
             if rng.hits(0.5) { RequestId::generate(rng) } else { RequestId::from_u128(u128::MAX - self.draw_u128()) };
         let reply = ReplyRow { id, fingerprint: 1, age_ms: 0, remaining_ms: 3_600_000, outcome: Ok(Box::from(*b"1")) };
 
+        let job = KeyJob { key: Arc::clone(&key), name: self.draw_job_name(), id, ..super::job() };
+
         FinishedTurn {
             key,
+            jobs: Vec::from_iter(rng.hits(0.5).then(|| (job, JobStatus::default()))),
             sends: (0..rng.up_to(1)).map(|_| (self.draw_partition(), self.draw_send())).collect(),
             effects,
             reply: rng.hits(0.7).then_some(reply),
@@ -82,6 +92,16 @@ impl Owner {
 
     fn draw_key(&self) -> Arc<str> {
         format!("key-{}", self.rng.up_to(20)).into()
+    }
+
+    fn draw_job_name(&self) -> Arc<str> {
+        self.rng.up_to(2).to_string().into()
+    }
+
+    fn draw_job_status(&self) -> JobStatus {
+        let outcome = self.rng.hits(0.5).then(|| Ok(self.rng.number().to_string().into()));
+
+        JobStatus { failures: self.rng.up_to(9) as u32, last_error: None, delay_ms: self.rng.up_to(1000), outcome }
     }
 
     fn draw_partition(&self) -> PartitionId {
@@ -173,6 +193,11 @@ fn a_snapshot_taken_during_changes_plus_those_changes_equals_the_owners_data() {
         assert_eq!(replica.sends.outgoing(), data.sends.outgoing(), "seed {seed}");
         assert_eq!(replica.sends.marks(), data.sends.marks(), "seed {seed}");
         assert!(replica.sends.inbox().keys().eq(data.sends.inbox().keys()), "seed {seed}");
+
+        let jobs = |data: &PartitionState| {
+            Vec::from_iter(data.jobs.all().values().map(|stored| (Arc::clone(&stored.job), stored.status(*now))))
+        };
+        assert_eq!(jobs(&replica), jobs(data), "seed {seed}");
 
         let next_timer = |data: &PartitionState| data.timers.next_attempt_at(AttemptQueue::FirstAttempts);
         assert_eq!(next_timer(&replica), next_timer(data), "seed {seed}");

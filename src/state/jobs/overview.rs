@@ -1,0 +1,116 @@
+//! Says why jobs wait, and describes them for `state get`, `status`, metrics and alerts. Does no I/O.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::health::JobCounts;
+use crate::rpc::Rejection;
+use crate::state::data::due::Stall;
+use crate::state::data::job_table::{JobPhase, StoredJob};
+use crate::state::data::rows::age_ms;
+use crate::state::durability::{self, CommitRule};
+use crate::state::handler::JobLimits;
+use crate::state::held::HeldPartition;
+use crate::state::report::{JobReport, JobStage};
+use crate::types::Time;
+
+/// A shorter wait is ordinary during a deploy or a failover.
+const BLOCKED_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Why the partition starts no attempts at present.
+pub(super) fn find_obstacle(held: &HeldPartition, quota_bytes: u64) -> Option<String> {
+    let data = &held.data;
+    let grant = held.grant.as_ref()?;
+
+    if data.is_importing() {
+        return Some("the partition waits for an import to finish".to_owned());
+    }
+
+    // Outcomes are stored whatever the quota, so this is what bounds them.
+    let usage = data.usage();
+    if usage.total_bytes() + data.jobs.progress_bytes() > quota_bytes {
+        let (partition, remedy) = (grant.partition, usage.remedy());
+        return Some(format!(
+            "partition {partition} is full, because it uses {}; {remedy}",
+            usage.describe(quota_bytes)
+        ));
+    }
+
+    // An attempt would only wait for its turn to be durable, and keep its slot from other partitions.
+    match durability::check_replicas(grant, CommitRule::Replicated) {
+        Ok(()) => durability::sync_problem(grant),
+        Err(error) => Some(Rejection::of(&error).cause().to_owned()),
+    }
+}
+
+/// The node's view of one partition's jobs.
+pub(in crate::state) struct JobOverview<'a> {
+    pub(in crate::state) held: &'a HeldPartition,
+    pub(in crate::state) limits: &'a JobLimits,
+    pub(in crate::state) quota_bytes: u64,
+    pub(in crate::state) now: Time,
+}
+
+impl JobOverview<'_> {
+    /// Why no job of the operation can start, even once a slot is free.
+    fn obstacle_for(&self, operation: &str) -> Option<String> {
+        match self.limits.get(operation) {
+            None => Some(format!(r#"the worker does not list '{operation}' under "jobs""#)),
+            Some(0) => Some(format!(r#"the worker's limit for '{operation}' under "jobs" is 0"#)),
+            Some(_) => find_obstacle(self.held, self.quota_bytes),
+        }
+    }
+
+    pub(in crate::state) fn reports_of(&self, key: &Arc<str>) -> Vec<JobReport> {
+        self.held.data.jobs.of_key(key).map(|stored| self.report(stored)).collect()
+    }
+
+    fn report(&self, stored: &StoredJob) -> JobReport {
+        let operation = &stored.job.spec.operation;
+        let final_error = stored.outcome().and_then(|outcome| outcome.clone().err());
+
+        let (stage, obstacle) = match stored.phase {
+            JobPhase::Waiting => (JobStage::Waiting, self.obstacle_for(operation)),
+            JobPhase::Running(_) => (JobStage::Running, None),
+            JobPhase::Finished { .. } => (JobStage::Finished, None),
+        };
+
+        JobReport {
+            name: stored.job.name.to_string(),
+            operation: operation.to_string(),
+            stage,
+            attempts: stored.failures,
+            last_error: final_error.or_else(|| stored.last_error.clone()),
+            next_attempt: stored.due_at.since(self.now),
+            obstacle,
+            progress: stored.progress.as_ref().map(|progress| format!("{progress:.300}")),
+        }
+    }
+
+    /// Adds the partition's jobs to the totals of their operations.
+    pub(in crate::state) fn count(&self, totals: &mut BTreeMap<String, JobCounts>) {
+        for (operation, jobs) in self.held.data.jobs.operations() {
+            let oldest_wait_ms = jobs.next().map_or(0, |(due_at, _)| age_ms(self.now.since(*due_at)));
+            let counts =
+                JobCounts { running: jobs.running, waiting: jobs.waiting(), finished: jobs.finished, oldest_wait_ms };
+
+            totals.entry(operation.to_string()).or_default().add(&counts);
+        }
+    }
+
+    /// Describes the oldest job that cannot start. One that only waits for a slot is part of an ordinary backlog.
+    pub(in crate::state) fn describe_stall(&self) -> Option<Stall> {
+        let table = &self.held.data.jobs;
+
+        let stalls = table.operations().iter().filter_map(|(operation, jobs)| {
+            let (due_at, place) = jobs.next().filter(|(due_at, _)| self.now.since(*due_at) >= BLOCKED_TIME_MAX)?;
+            let obstacle = self.obstacle_for(operation)?;
+            let job = &table.all().get(place)?.job;
+
+            Some(Stall { due_at: *due_at, description: format!("{} cannot start: {obstacle}", job.describe()) })
+        });
+
+        stalls.min()
+    }
+}

@@ -60,6 +60,7 @@ tests_from!(
     from_0_6,
     V0_6,
     [
+        jobs_are_rejected_until_the_last_node_is_upgraded_and_then_prevent_a_rollback,
         the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run,
         this_version_recovers_from_the_releases_snapshots_and_log,
         the_release_recovers_from_this_versions_snapshots_and_log,
@@ -493,4 +494,50 @@ async fn sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded(rel
     new.wait_log("w1 runs a release before 0.6", LIMIT).await;
     assert!(fixture.billing.run("drain w2", 11).await.contains("their data could be lost"));
     assert!(fixture.billing.run(&arguments, 0).await.contains("exported 13 records"));
+}
+
+async fn jobs_are_rejected_until_the_last_node_is_upgraded_and_then_prevent_a_rollback(release: Release) {
+    const FLAGS: &str = "--partitions 2 --lease 30s";
+
+    let with_jobs: Handler = |path, turn, accepts_pending| match path {
+        "/health" => Some(json!({ "operations": ["add", "respond"], "jobs": { "work": 0 } })),
+        _ => respond(path, turn, accepts_pending),
+    };
+
+    let fixture = StatefulFixture::with_handler(with_jobs).await;
+    let old = fixture.start(&release.program(), FLAGS).await;
+    let new = NodeProcess::spawn_command("w2", fixture.command(Path::new(PROGRAM), "w2", FLAGS));
+    settled(&[&old, &new]).await;
+
+    let url = new.url("/v1/call/respond").await;
+    let start_job = async |key: &str| {
+        let response = json!({ "state": 100, "jobs": { "job": { "operation": "work" } } });
+        Http::new().post(&url, &json!({ "key": key, "response": response })).await.unwrap()
+    };
+
+    let mut causes = std::collections::BTreeSet::new();
+    for key in (0..12).map(|number| format!("k{number}")) {
+        let error = start_job(&key).await.text();
+        let known = ["unknown field", "0.7 or later on all nodes; upgrade w1"];
+
+        causes.insert(known.into_iter().find(|cause| error.contains(cause)).unwrap_or_else(|| panic!("{error}")));
+        assert_eq!(fixture.add(&key, "first").await, 1);
+    }
+
+    assert_eq!(causes.len(), 2);
+    drain(&old).await;
+
+    eventually(LIMIT, "the turn can start a job", || async {
+        let answer = start_job("k0").await;
+        (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
+    })
+    .await;
+
+    let arguments = format!("export {}", fixture.path("state.jsonl"));
+    let export = NodeProcess::spawn_command("export", fixture.billing.command_of(&release.program(), &arguments));
+    export.wait_log("export it with 0.7 or later", LIMIT).await;
+
+    let _rolled_back = NodeProcess::spawn_command("w1", fixture.command(&release.program(), "w1", FLAGS));
+    new.wait_log("w1 runs a release before 0.7", LIMIT).await;
+    assert!(fixture.billing.run("drain w2", 11).await.contains("their data could be lost"));
 }

@@ -96,7 +96,7 @@ alert_kinds! {
         ConsumerStalled = "consumer-stalled",
         /// The state that stateful workers keep in a partition is near its quota.
         StateQuota = "state-quota",
-        /// Timers or sends of stateful workers keep failing or waiting, or their messages cannot be published.
+        /// Timers, sends or jobs of stateful workers keep failing or waiting, or their messages cannot be published.
         StateStalled = "state-stalled",
         /// A consumed stream has removed messages before they were handled.
         ConsumerMissed = "consumer-missed",

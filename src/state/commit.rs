@@ -17,6 +17,9 @@ use crate::service::{Grant, ReplicatedChange, ServiceError};
 use crate::types::{ErrorCode, Time, Version};
 
 /// The node's part in a commit.
+/// A job's key, names and error.
+const JOB_FIELDS_MAX_BYTES: usize = 3 * 1024;
+
 pub(super) struct CommitLimits<'a> {
     pub(super) now: Time,
     pub(super) change_max_bytes: usize,
@@ -27,7 +30,7 @@ pub(super) struct CommitLimits<'a> {
 pub(super) enum CommitError {
     /// Ownership has ended, or the change exceeds a fixed limit.
     Failed(ServiceError),
-    /// With the bytes that the change would add to the partition.
+    /// With the free bytes that the change needs in the partition.
     NoQuota(ServiceError, u64),
     HeldUp(SendDemand, Shortage),
 }
@@ -83,12 +86,17 @@ impl HeldPartition {
         self.check_owner(grant)?;
 
         let large_state = self.newly_large_state(&turn, limits.change_max_bytes);
+
+        // The limit for a job's body and result leaves no room for its names, which an import stores in the same row.
+        let imports_job = turn.effects.is_import && !turn.jobs.is_empty();
+        let max_bytes = limits.change_max_bytes + if imports_job { JOB_FIELDS_MAX_BYTES } else { 0 };
+
         let change = PlannedChange::of(turn, &self.data, self.next_version(grant));
         if change.rows.is_empty() {
             return Ok(Commit::unchanged(self.data.version()));
         }
 
-        let body = encode_change(&change.rows, limits.change_max_bytes)?;
+        let body = encode_change(&change.rows, max_bytes)?;
         check_size("the key's state and timers", change.timed_key_bytes(), limits.change_max_bytes)?;
         change.check_counts()?;
         admit_sends(&change, has_waited, limits.account)?;
@@ -98,7 +106,7 @@ impl HeldPartition {
         self.data.free_replies(excess_bytes, limits.now);
 
         let has_quota = change.check_quota(grant.partition, &self.data, quota_bytes);
-        has_quota.map_err(|error| CommitError::NoQuota(error, change.growth_bytes()))?;
+        has_quota.map_err(|error| CommitError::NoQuota(error, change.needed_bytes()))?;
 
         Ok(Commit { large_state, ..self.append(grant, change.rows, body, limits.now, quota_bytes) })
     }

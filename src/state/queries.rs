@@ -36,21 +36,23 @@ pub(super) fn list(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerRe
 
 /// Leaves out the keys that only wait, for a full key or for a delivery, because repairing those would not help.
 pub(super) fn list_failing(
-    store: &StateStore,
+    executor: &TurnExecutor,
     consumer: Option<&PartitionTasks>,
     grant: &Grant,
     payload: &[u8],
 ) -> OwnerResult {
     let request: ListRequest = inspection::decode(payload)?;
     let with_failing_message = consumer.map(|consumer| consumer.failing_keys(grant.partition)).unwrap_or_default();
+    let limits = &executor.handler.job_limits();
+
+    let store = &executor.store;
     let held = store.owned(grant)?;
+    let jobs = JobOverview { held: &held, limits, quota_bytes: store.quota_bytes(), now: store.clock.now() };
 
     let mut keys = BTreeSet::new();
     keys.extend(with_failing_message.iter().map(String::as_str));
     keys.extend(DueKind::ALL.into_iter().flat_map(|kind| held.data.due_index(kind).failing_keys()));
-    keys.extend(
-        held.data.jobs.all().values().filter(|stored| stored.last_error.is_some()).map(|stored| &*stored.job.key),
-    );
+    keys.extend(jobs.failing_keys());
     keys.extend(held.publish_failures().map(|(key, _)| key));
 
     let entries = keys.range::<str, _>(request.range()).map(|key| (*key, held.data.entry(key)));

@@ -119,7 +119,7 @@ impl StateService {
             Some(Operation::Get) => queries::get(executor, consumer, grant, &request)?,
             Some(Operation::List) => queries::list(store, grant, payload)?,
             Some(Operation::Undelivered) => queries::find_undelivered(store, grant, payload)?,
-            Some(Operation::Failing) => queries::list_failing(store, consumer, grant, payload)?,
+            Some(Operation::Failing) => queries::list_failing(executor, consumer, grant, payload)?,
             Some(
                 repair
                 @ (Operation::Set | Operation::Delete | Operation::Skip | Operation::Discard | Operation::Import),

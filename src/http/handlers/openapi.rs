@@ -71,13 +71,14 @@ pub(in crate::http) fn stateful_document() -> Value {
     let get = json_operation("get_state", "Read a key's state, waiting work and last turns", json!([key]), &codes);
 
     let id = header("Idempotency-Key", text());
-    let mut set = json_operation("set_state", "Replace a key's state, and keep its timers", json!([key, id]), &[]);
+    let mut set =
+        json_operation("set_state", "Replace a key's state, and keep its timers and jobs", json!([key, id]), &[]);
     set["requestBody"] = json!({ "required": true, "content": { "application/json": {} } });
     set["responses"] = errors(&[&COMMON_ERRORS[..], &INPUT_ERRORS].concat());
     set["responses"]["204"] = json!({ "description": "Replaced" });
 
     let parameters = json!([key, id, query("purge", json!({ "type": "boolean" }))]);
-    let mut delete = json_operation("delete_state", "Delete a key's state and timers", parameters, &codes);
+    let mut delete = json_operation("delete_state", "Delete a key's state, timers and jobs", parameters, &codes);
     delete["responses"] = errors(&[&COMMON_ERRORS[..], &codes].concat());
     delete["responses"]["204"] = json!({ "description": "Deleted" });
 

@@ -4,7 +4,7 @@
 //! serde_json cannot resume in the middle of a value, so an `ObjectScanner` first finds the end of each object.
 
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::contract::parse_object;
@@ -30,13 +30,18 @@ pub(super) enum MissingResult {
     TooLarge,
 }
 
+/// The JSON of each field that is present, even if it is null.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct JobObject<'a> {
-    #[serde(default, borrow)]
-    progress: Option<&'a RawValue>,
-    #[serde(default, borrow)]
-    result: Option<&'a RawValue>,
+    #[serde(default, borrow, deserialize_with = "present")]
+    progress: Option<&'a str>,
+    #[serde(default, borrow, deserialize_with = "present")]
+    result: Option<&'a str>,
+}
+
+fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de str>, D::Error> {
+    <&RawValue>::deserialize(deserializer).map(|value| Some(value.get()))
 }
 
 /// Follows the nesting of one object.
@@ -75,8 +80,9 @@ enum LastObject {
     #[default]
     None,
     Progress,
-    /// A null result, or else a null progress.
+    /// A null result, or else a null progress or a heartbeat.
     Empty,
+    NullResult,
     Result(Bytes),
     /// A result or else a progress, with its size in bytes.
     TooLarge(usize),
@@ -157,30 +163,45 @@ impl JobDecoder {
         match self.last {
             LastObject::Result(_) => return Err("another object follows the result".to_owned()),
             LastObject::TooLarge(bytes) => report(Progress::TooLarge(bytes)),
-            LastObject::None | LastObject::Progress | LastObject::Empty => {}
+            LastObject::None | LastObject::Progress | LastObject::Empty | LastObject::NullResult => {}
         }
 
         if object_bytes > OBJECT_MAX_BYTES {
-            self.last = LastObject::TooLarge(object_bytes);
+            self.skip_object(&object, object_bytes, report);
             return Ok(());
         }
 
-        let JobObject { progress, result } = parse_object(&object)?;
+        let fields: JobObject<'_> = parse_object(&object)?;
+        let [progress, result] = [fields.progress, fields.result].map(|json| json.filter(|json| *json != "null"));
+
         if let Some(progress) = progress {
-            report(Progress::Json(progress.get()));
+            report(Progress::Json(progress));
         }
 
         self.last = match (progress, result) {
-            (_, Some(result)) => LastObject::Result(Bytes::copy_from_slice(result.get().as_bytes())),
+            (_, Some(result)) => LastObject::Result(Bytes::copy_from_slice(result.as_bytes())),
             (Some(_), None) => LastObject::Progress,
+            (None, None) if fields.progress.is_none() && fields.result.is_some() => LastObject::NullResult,
             (None, None) => LastObject::Empty,
         };
 
         Ok(())
     }
 
+    /// Handles an object of which only the `start` was kept.
+    fn skip_object(&mut self, start: &[u8], object_bytes: usize, report: &mut impl FnMut(Progress<'_>)) {
+        const FIELD: &[u8] = br#""result""#;
+
+        if start.windows(FIELD.len()).any(|window| window == FIELD) {
+            self.last = LastObject::TooLarge(object_bytes);
+        } else {
+            self.last = LastObject::Progress;
+            report(Progress::TooLarge(object_bytes));
+        }
+    }
+
     pub(super) fn has_result(&self) -> bool {
-        matches!(self.last, LastObject::Result(_))
+        matches!(self.last, LastObject::Result(_) | LastObject::NullResult)
     }
 
     /// Returns the result as JSON. `is_terminated` says that the end of the body cannot be that of a crashed worker.
@@ -196,10 +217,10 @@ impl JobDecoder {
             // Frameworks send this for a handler that returns nothing.
             (b"null", LastObject::None) => null,
             ([_, ..], _) => invalid(&self.describe_stray_text()),
-            (_, LastObject::None) if !is_terminated => {
-                invalid("the connection closed without a body or Content-Length")
+            (_, LastObject::None | LastObject::Empty) if !is_terminated => {
+                invalid(r#"the connection closed without {"result": ...} or a Content-Length"#)
             }
-            (_, LastObject::None | LastObject::Empty) => null,
+            (_, LastObject::None | LastObject::Empty | LastObject::NullResult) => null,
             (_, LastObject::Progress) => invalid(r#"it ends after a progress, without {"result": ...}"#),
             (_, LastObject::Result(result)) => Ok(result.clone()),
             (_, LastObject::TooLarge(_)) => Err(MissingResult::TooLarge),
@@ -248,7 +269,18 @@ mod tests {
             assert_eq!(decode(body.as_bytes(), 2).1.unwrap(), "null", "{body}");
         }
 
-        assert!(JobDecoder::default().finish(false).is_err());
+        for (body, is_result) in [
+            ("", false),
+            ("{}", false),
+            (r#"{"progress":1}{"progress":null}"#, false),
+            (r#"{"progress":null,"result":null}"#, false),
+            (r#"{"progress":1}{"result": null }"#, true),
+        ] {
+            let mut decoder = JobDecoder::default();
+            decoder.push(body.as_bytes(), &mut |_| {}).unwrap();
+
+            assert_eq!(decoder.finish(false).is_ok(), is_result, "{body}");
+        }
     }
 
     #[test]
@@ -279,6 +311,9 @@ mod tests {
 
         let body = format!(r#"{{"progress":"{huge}"}}{{"result":1}}"#);
         assert_eq!(decode(body.as_bytes(), 8192), (vec!["skipped".to_owned()], Ok("1".into())));
+
+        let body = format!(r#"{{"progress":"{huge}"}}"#);
+        assert!(matches!(decode(body.as_bytes(), 8192).1, Err(MissingResult::Invalid(_))));
 
         let body = format!(r#"{{"progress":null,"result":"{huge}"}}"#);
         assert_eq!(decode(body.as_bytes(), 8192), (vec![], Err(MissingResult::TooLarge)));

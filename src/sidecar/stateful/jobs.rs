@@ -3,29 +3,32 @@
 //! Jobs have connections of their own, and take no permit for calls. Their responses are no sign of life, so a worker
 //! whose threads they occupy counts as down as soon as any other that does not respond.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, RETRY_AFTER};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, RETRY_AFTER, SERVER};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::contract::{encode_job, parse_job_limits};
+use super::job_occupation::JobOccupation;
 use super::job_response::{JobDecoder, MissingResult, Progress};
 use crate::host::container::descriptor_limit;
 use crate::sidecar::contract::{WorkerUrl, is_close_delimited};
+use crate::sidecar::instance::WorkerInstance;
 use crate::sidecar::link::WorkerLink;
 use crate::sidecar::pool::{
     ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse, WorkerConnection, incomplete_response,
 };
 use crate::sidecar::response::{check_uncompressed, failure_of};
+use crate::sidecar::suspects::{Blame, COINCIDENCE_TIME, JobHold, JobTrial};
 use crate::state::{JobAttempt, JobError, JobErrorKind, JobLimits};
 
 /// If the worker's listen queue is full, only this many jobs compete with calls for a place in it.
@@ -44,29 +47,13 @@ struct OfferedJobs {
     warning: Option<String>,
 }
 
-/// Counts an attempt as running until it is dropped.
-struct RunningJob<'a>(&'a AtomicUsize);
-
-impl<'a> RunningJob<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(count)
-    }
-}
-
-impl Drop for RunningJob<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 pub(super) struct JobClient {
     pool: ConnectionPool,
     connecting: Semaphore,
     offered: Mutex<OfferedJobs>,
     /// From a successful health check until the worker fails one, or does not accept a job.
     is_accepting: AtomicBool,
-    running: AtomicUsize,
+    occupation: JobOccupation,
 }
 
 impl JobClient {
@@ -76,7 +63,7 @@ impl JobClient {
             connecting: Semaphore::new(CONNECTING_MAX),
             offered: Mutex::default(),
             is_accepting: AtomicBool::new(false),
-            running: AtomicUsize::new(0),
+            occupation: JobOccupation::default(),
         }
     }
 
@@ -112,17 +99,9 @@ impl JobClient {
         *offered = OfferedJobs { limits: Arc::new(limits), warning };
     }
 
-    /// Continues the description of a worker that does not respond. `None` if no job is running.
+    /// Continues the description of a worker that does not respond. `None` if no job can be the cause.
     pub(super) fn describe_occupation(&self) -> Option<String> {
-        let jobs = match self.running.load(Ordering::Relaxed) {
-            0 => return None,
-            1 => "1 running job".to_owned(),
-            count => format!("{count} running jobs"),
-        };
-
-        Some(format!(
-            r#"; {jobs} may have taken all its threads: give it more threads than the limits under "jobs" add up to"#
-        ))
+        self.occupation.describe()
     }
 
     /// Dropping the future closes the job's connection.
@@ -137,24 +116,68 @@ impl JobClient {
             return Err(self.not_started());
         }
 
-        let _running = RunningJob::new(&self.running);
+        let trial = link.suspects.admit_job(job.key(), job.id(), Arc::clone(&instance)).map_err(held_error)?;
+        let running = self.occupation.start();
         let mut decoder = JobDecoder::default();
 
         let response = tokio::select! {
             biased;
             response = timeout(job.timeout(), self.exchange(connection, request, job, &mut decoder)) => response,
-            reason = instance.wait_for_failure() => return Err(JobError::new(reason)),
+            reason = instance.wait_for_failure() => Ok(Err(JobError::new(reason))),
         };
 
-        let response = response.map_err(|_| describe_timeout(job, &decoder))??;
-        if !response.status().is_success() {
-            return Err(self.judge_status(link, &response, &path).await);
+        let response = response.map_err(|_| describe_timeout(job, &decoder))?;
+        running.record_end();
+
+        let ended = match response {
+            Ok(response) if response.status().is_success() => decoded_result(decoder, &response),
+            Ok(response) => {
+                trial.record_survival();
+                return Err(self.judge_status(link, &response, &path).await);
+            }
+            Err(error) => Err(error),
+        };
+
+        match ended {
+            Err(error @ JobError { kind: JobErrorKind::Failed(_), .. }) => {
+                Err(Box::pin(self.judge_break(link, &instance, trial, error)).await)
+            }
+            ended => {
+                trial.record_survival();
+                ended
+            }
+        }
+    }
+
+    /// Finds out whether an attempt has got no valid response because the worker has crashed.
+    async fn judge_break(
+        &self,
+        link: &WorkerLink,
+        instance: &WorkerInstance,
+        trial: JobTrial<'_>,
+        error: JobError,
+    ) -> JobError {
+        let blame = trial.blame();
+        sleep(COINCIDENCE_TIME).await;
+
+        let fails_check = instance.failure().is_none() && link.fails_health_check().await;
+        if !fails_check && instance.failure().is_none() {
+            trial.record_survival();
+            return error;
         }
 
-        decoder.finish(!is_close_delimited(&response)).map_err(|missing| match missing {
-            MissingResult::Invalid(reason) => JobError::new(describe_invalid(&reason)),
-            MissingResult::TooLarge => JobError { cause: String::new(), kind: JobErrorKind::ResultTooLarge },
-        })
+        let JobHold { crashes, held_for } = trial.record_crash(blame);
+        let reason = instance.failure().unwrap_or(&error.cause);
+
+        let (cause, kind) = match blame {
+            Blame::Own if held_for.is_zero() => ("the worker failed".to_owned(), JobErrorKind::Failed(None)),
+            Blame::Own => (describe_hold(crashes), JobErrorKind::HeldBack(held_for)),
+            Blame::Shared | Blame::None => {
+                ("the worker failed, perhaps because of another job".to_owned(), JobErrorKind::Postponed(held_for))
+            }
+        };
+
+        JobError { cause: format!("{cause}: {reason}"), kind }
     }
 
     /// No job starts until the next successful health check.
@@ -182,7 +205,7 @@ impl JobClient {
         decoder: &mut JobDecoder,
     ) -> Result<Response<Bytes>, JobError> {
         match connection.exchange_with(request, |response| read_response(response, job, decoder)).await {
-            Ok(response) if response.status().is_success() => {
+            Ok(response) if leaves_connection_reusable(&response) => {
                 self.pool.release(connection, response.status());
                 Ok(response)
             }
@@ -207,6 +230,13 @@ impl JobClient {
     }
 }
 
+/// uvicorn closes the connection when a background task of an earlier request fails, which would end another job.
+fn leaves_connection_reusable(response: &Response<Bytes>) -> bool {
+    let is_uvicorn = response.headers().get_all(SERVER).iter().any(|server| server == "uvicorn");
+
+    response.status().is_success() && !is_uvicorn
+}
+
 async fn read_response(
     response: Response<Incoming>,
     job: &JobAttempt,
@@ -226,7 +256,7 @@ async fn read_response(
     while error_body.len() < ERROR_BODY_MAX_BYTES
         && let Some(frame) = body.frame().await
     {
-        let Ok(chunk) = frame.map_err(|error| incomplete_response(&error))?.into_data() else { continue };
+        let Ok(chunk) = frame.map_err(|error| describe_cut(&error))?.into_data() else { continue };
 
         if response.status().is_success() {
             *response.body_mut() = chunk;
@@ -238,6 +268,28 @@ async fn read_response(
     }
 
     Ok(response.map(|_| error_body.into()))
+}
+
+/// A handler that fails after its status has been sent can only close the connection.
+fn describe_cut(error: &hyper::Error) -> ExchangeError {
+    let error = incomplete_response(error);
+
+    ExchangeError { reason: format!("{}; see the worker's log", error.reason), ..error }
+}
+
+fn decoded_result(decoder: JobDecoder, response: &Response<Bytes>) -> Result<Bytes, JobError> {
+    decoder.finish(!is_close_delimited(response)).map_err(|missing| match missing {
+        MissingResult::Invalid(reason) => JobError::new(describe_invalid(&reason)),
+        MissingResult::TooLarge => JobError { cause: String::new(), kind: JobErrorKind::ResultTooLarge },
+    })
+}
+
+fn describe_hold(crashes: u32) -> String {
+    format!("the worker failed {crashes} times during this job, so it is held back")
+}
+
+fn held_error(JobHold { crashes, held_for }: JobHold) -> JobError {
+    JobError { cause: describe_hold(crashes), kind: JobErrorKind::Postponed(held_for) }
 }
 
 fn describe_invalid(reason: &str) -> String {

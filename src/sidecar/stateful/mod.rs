@@ -10,6 +10,7 @@ mod background_window;
 mod batch_results;
 mod contract;
 mod handler;
+mod job_occupation;
 mod job_response;
 mod jobs;
 mod response;

@@ -1,4 +1,4 @@
-//! Finds the call, timer or stream message that crashes a worker, and keeps it from failing other keys.
+//! Finds the call, timer, job or stream message that crashes a worker, and keeps it from failing other keys.
 //!
 //! `policy` decides from the `counts` of crashes. A crash can move the work to another node, so sidecars broadcast each
 //! change of a count. A node that misses one sees one more crash. `disconnects` tells a crash from a handler that only
@@ -6,6 +6,7 @@
 
 mod counts;
 mod disconnects;
+mod jobs;
 mod policy;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,6 +28,8 @@ use crate::types::{BootClock, Clock, ErrorCode, NodeName, Time, run_catching_pan
 use counts::{CrashCounts, CrashReport, UnansweredAttempt};
 pub(super) use disconnects::COINCIDENCE_TIME;
 use disconnects::{BrokenRequest, RecentDisconnects};
+use jobs::RunningJobs;
+pub(super) use jobs::{Blame, JobHold, JobTrial};
 pub(super) use policy::Work;
 use policy::{GROUP_INTERVAL, Isolation, RunningWork, WorkId, isolation_of};
 
@@ -71,6 +74,7 @@ struct CrashBroadcast {
 struct SuspectState {
     counts: CrashCounts,
     running: RunningWork,
+    running_jobs: RunningJobs,
     disconnects: RecentDisconnects,
 }
 

@@ -53,11 +53,19 @@ pub(super) struct WorkId {
 
 impl WorkId {
     pub(super) const ANONYMOUS: Self = Self { key_hash: 0, event_hash: 0 };
+
+    fn new(key: &[u8], event: [&[u8]; 3]) -> Self {
+        Self { key_hash: xxh3_64(key), event_hash: RequestId::fingerprint(event, false) }
+    }
+
+    pub(super) fn of_job(key: &[u8], id: RequestId) -> Self {
+        Self::new(key, [b"$job", &id.get().to_le_bytes(), &[]])
+    }
 }
 
 impl Work {
     fn new(kind: WorkKind, key: &[u8], event: [&[u8]; 3]) -> Self {
-        Self { kind, id: WorkId { key_hash: xxh3_64(key), event_hash: RequestId::fingerprint(event, false) } }
+        Self { kind, id: WorkId::new(key, event) }
     }
 
     /// A caller may retry without a request ID, or with a new one.

@@ -48,6 +48,8 @@ struct JobTotals {
     added_bytes: u64,
     /// The key's earlier jobs that stay, if the turn starts more.
     kept_bytes: u64,
+    /// The key's results that wait behind the one that the turn handles. They must not keep it from committing.
+    later_result_bytes: u64,
     /// After the change, if the turn starts any.
     count: usize,
 }
@@ -157,8 +159,13 @@ impl PlannedChange {
     }
 
     /// The bytes that the change adds to the partition.
-    pub(in crate::state) fn growth_bytes(&self) -> u64 {
+    fn growth_bytes(&self) -> u64 {
         (self.stored_bytes() + self.added_bytes).saturating_sub(self.replaced_bytes())
+    }
+
+    /// The free room that the change needs, apart from that for the key's unpublished messages.
+    pub(in crate::state) fn needed_bytes(&self) -> u64 {
+        self.growth_bytes() + self.jobs.kept_bytes
     }
 
     /// The key's new state and timers, and the jobs that the turn starts.
@@ -180,10 +187,9 @@ impl PlannedChange {
         let allowance = if is_shrinking { quota_bytes / SHRINKING_ALLOWANCE_DIVISOR } else { 0 };
 
         // A key's unpublished messages and jobs may not exceed the free room, so that one key cannot take all of it.
-        let queued_bytes = self.unpublished_bytes + self.jobs.kept_bytes;
-        let needed_bytes = partition.usage().total_bytes() + self.growth_bytes() + queued_bytes;
+        let needed_bytes = partition.usage().total_bytes() + self.needed_bytes() + self.unpublished_bytes;
 
-        needed_bytes.saturating_sub(quota_bytes.saturating_add(allowance))
+        needed_bytes.saturating_sub(quota_bytes.saturating_add(allowance + self.jobs.later_result_bytes))
     }
 
     /// Fails with `overloaded` if the change would grow the partition beyond its quota.
@@ -316,6 +322,9 @@ fn plan_jobs(
         } else if is_cancelled || is_handled {
             totals.removed_bytes += stored.bytes();
             rows.push(Row::Job(JobRow::Removed { key: Arc::clone(key), name: Arc::clone(name) }));
+        } else if effects.finished_job.is_some() && stored.outcome().is_some() {
+            totals.count += usize::from(!started.is_empty());
+            totals.later_result_bytes += stored.bytes();
         } else if !started.is_empty() {
             totals.count += 1;
             totals.kept_bytes += if effects.is_import { 0 } else { stored.bytes() };

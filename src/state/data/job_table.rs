@@ -118,6 +118,8 @@ pub(in crate::state) struct JobTable {
     bytes: u64,
     progress_bytes: u64,
     last_result_number: u64,
+    /// The jobs that this owner has held back because they crash its worker, with the cause.
+    held_back: BTreeMap<JobPlace, String>,
     /// The keys that have a finished job.
     pub(in crate::state) results: DueIndex,
 }
@@ -175,6 +177,7 @@ impl JobTable {
                 let place = place_of(&job);
                 let stored = self.with_status(job, *status, encoded_at);
 
+                self.held_back.remove(&place);
                 self.update(&place, |_| Some(stored));
             }
             JobRow::Status { key, name, status } => {
@@ -187,7 +190,12 @@ impl JobTable {
 
                 self.update(&place, |_| Some(StoredJob { progress, progress_changes, ..stored }));
             }
-            JobRow::Removed { key, name } => self.update(&(key, name), |_| None),
+            JobRow::Removed { key, name } => {
+                let place = (key, name);
+
+                self.held_back.remove(&place);
+                self.update(&place, |_| None);
+            }
         }
     }
 
@@ -234,6 +242,21 @@ impl JobTable {
         true
     }
 
+    pub(in crate::state) fn record_hold(&mut self, job: &KeyJob, cause: &str) {
+        let place = place_of(job);
+
+        if self.jobs.get(&place).is_some_and(|stored| stored.job.id == job.id) {
+            self.held_back.insert(place, cause.to_owned());
+        }
+    }
+
+    /// The jobs that have been held back and are not running, with the cause.
+    pub(in crate::state) fn held_back(&self) -> impl Iterator<Item = (&StoredJob, &str)> {
+        let jobs = self.held_back.iter().filter_map(|(place, cause)| Some((self.jobs.get(place)?, cause.as_str())));
+
+        jobs.filter(|(stored, _)| matches!(stored.phase, JobPhase::Waiting))
+    }
+
     /// Interrupts all attempts and forgets their progress, because ownership has ended.
     pub(in crate::state) fn release(&mut self) {
         let is_local = |stored: &StoredJob| matches!(stored.phase, JobPhase::Running(_)) || stored.progress.is_some();
@@ -242,6 +265,8 @@ impl JobTable {
         for place in Vec::from_iter(local.map(|(place, _)| place.clone())) {
             self.interrupt(&place);
         }
+
+        self.held_back.clear();
     }
 
     fn interrupt(&mut self, place: &JobPlace) {

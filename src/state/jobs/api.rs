@@ -204,6 +204,11 @@ pub(crate) enum JobErrorKind {
     ResultTooLarge,
     /// The job did not reach the handler, and this does not count as an attempt.
     NotStarted,
+    /// The worker has crashed, perhaps because of another job. This does not count as an attempt either. The job
+    /// waits for at least this long.
+    Postponed(Duration),
+    /// The job keeps crashing the worker. The attempt has failed, and the next may not start for this long.
+    HeldBack(Duration),
 }
 
 /// Why an attempt at a job has failed. `?` converts any error to it. See [`NewJob`] for an example.

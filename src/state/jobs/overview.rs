@@ -8,6 +8,7 @@ use crate::health::JobCounts;
 use crate::rpc::Rejection;
 use crate::state::data::due::Stall;
 use crate::state::data::job_table::{JobPhase, StoredJob};
+use crate::state::data::partition::{PartitionState, QuotaUsage};
 use crate::state::data::rows::age_ms;
 use crate::state::durability::{self, CommitRule};
 use crate::state::handler::JobLimits;
@@ -17,6 +18,13 @@ use crate::types::Time;
 
 /// A shorter wait is ordinary during a deploy or a failover.
 const BLOCKED_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Progress is not stored, so it holds back only further attempts, and no turn.
+pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
+    let usage = data.usage();
+
+    QuotaUsage { job_bytes: usage.job_bytes + data.jobs.progress_bytes(), ..usage }
+}
 
 /// Why the partition starts no attempts at present.
 pub(super) fn find_obstacle(held: &HeldPartition, quota_bytes: u64) -> Option<String> {
@@ -28,8 +36,8 @@ pub(super) fn find_obstacle(held: &HeldPartition, quota_bytes: u64) -> Option<St
     }
 
     // Outcomes are stored whatever the quota, so this is what bounds them.
-    let usage = data.usage();
-    if usage.total_bytes() + data.jobs.progress_bytes() > quota_bytes {
+    let usage = usage_with_progress(data);
+    if usage.total_bytes() > quota_bytes {
         let (partition, remedy) = (grant.partition, usage.remedy());
         return Some(format!(
             "partition {partition} is full, because it uses {}; {remedy}",
@@ -88,6 +96,16 @@ impl JobOverview<'_> {
         }
     }
 
+    /// Also those of an operation that the worker does not offer at present, because the alert refers to this list.
+    pub(in crate::state) fn failing_keys(&self) -> impl Iterator<Item = &str> {
+        let is_failing = |stored: &&StoredJob| {
+            let is_offered = self.limits.get(&*stored.job.spec.operation).is_some_and(|limit| *limit > 0);
+            stored.last_error.is_some() || !is_offered && matches!(stored.phase, JobPhase::Waiting)
+        };
+
+        self.held.data.jobs.all().values().filter(is_failing).map(|stored| &*stored.job.key)
+    }
+
     /// Adds the partition's jobs to the totals of their operations.
     pub(in crate::state) fn count(&self, totals: &mut BTreeMap<String, JobCounts>) {
         for (operation, jobs) in self.held.data.jobs.operations() {
@@ -111,6 +129,11 @@ impl JobOverview<'_> {
             Some(Stall { due_at: *due_at, description: format!("{} cannot start: {obstacle}", job.describe()) })
         });
 
-        stalls.min()
+        let holds = table.held_back().map(|(stored, cause)| Stall {
+            due_at: stored.due_at,
+            description: format!("{} keeps failing: {cause}", stored.job.describe()),
+        });
+
+        stalls.chain(holds).min()
     }
 }

@@ -14,8 +14,7 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
-/// A delay grows by up to this fraction (1/n). Jobs that a crash has failed together would otherwise keep running
-/// together with the one that causes it, and use up their attempts.
+/// A delay grows by up to this fraction (1/n), so that jobs that have failed together do not return together.
 const JITTER_DIVISOR: u64 = 4;
 
 /// `None` if the attempt does not count. An export has a job's body and result in one message, so together they may
@@ -39,6 +38,10 @@ pub(super) fn next_status(
             return Some(finished(Err(cause)));
         }
         Err(JobError { kind: JobErrorKind::NotStarted, .. }) => return None,
+        Err(JobError { kind: JobErrorKind::Postponed(delay), cause }) => {
+            return Some(postponed(started, &cause, delay.max(BACKOFF_MIN), rng));
+        }
+        Err(JobError { kind: JobErrorKind::HeldBack(delay), cause }) => (format!("{cause:.300}"), Some(delay)),
         Err(JobError { kind: JobErrorKind::Failed(retry_after), cause }) => (format!("{cause:.300}"), retry_after),
     };
 
@@ -57,4 +60,12 @@ pub(super) fn next_status(
     let jitter_ms = rng.up_to(delay_ms.min(remaining_ms(BACKOFF_MAX)) / JITTER_DIVISOR);
 
     Some(JobStatus { failures, last_error: Some(cause), delay_ms: delay_ms + jitter_ms, outcome: None })
+}
+
+/// The delay grows up to twofold, so that some of the jobs that have seen the same crashes miss the next.
+fn postponed(started: &StartedJob, cause: &str, delay: Duration, rng: &RandomSource) -> JobStatus {
+    let delay_ms = remaining_ms(delay);
+    let last_error = Some(format!("{cause:.300}"));
+
+    JobStatus { failures: started.failures, last_error, delay_ms: delay_ms + rng.up_to(delay_ms), outcome: None }
 }

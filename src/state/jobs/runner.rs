@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::attempt::Attempt;
-use super::overview::find_obstacle;
+use super::overview::{find_obstacle, usage_with_progress};
 use crate::node::Ring;
 use crate::state::handler::JobLimits;
 use crate::state::service::StateService;
@@ -140,6 +140,10 @@ impl JobRunner {
         let mut held = store.slot(head.partition).lock();
 
         let Some(grant) = held.active_grant().cloned() else { return false };
+
+        let excess_bytes = usage_with_progress(&held.data).total_bytes().saturating_sub(store.quota_bytes());
+        held.data.free_replies(excess_bytes, now);
+
         if find_obstacle(&held, store.quota_bytes()).is_some() {
             return false;
         }

@@ -92,6 +92,8 @@ struct JobScript {
     retry_after_ms: Option<u64>,
     panics: bool,
     result_padding_bytes: usize,
+    /// The turn for the result pads the state to this size.
+    state_padding_bytes: Option<usize>,
 }
 
 impl JobScript {
@@ -246,6 +248,11 @@ impl StateHandler for Scripted {
 
         let outcome = result.json::<u32>()?.map(|attempt| attempt.to_string()).map_err(str::to_owned);
         turn.state_or_default().results.push((result.name().to_owned(), outcome));
+
+        let script: JobScript = serde_json::from_slice(result.body()).unwrap();
+        if let Some(bytes) = script.state_padding_bytes {
+            turn.state_or_default().padding = "x".repeat(bytes);
+        }
 
         match self.fails_results.load(Ordering::SeqCst) {
             true => Err(ServiceError::bad_request("cannot read the receipt")),

@@ -243,6 +243,7 @@ async fn a_job_waits_with_an_alert_for_an_owner_that_lacks_its_operation() {
     let cause = "the job 'pay' of key 'key' cannot start: the worker does not list 'fresh'";
     fixture.until("the alert", || fixture.has_alert(cause)).await;
     assert!(jobs_of(&fixture, KEY).await[0].obstacle.as_ref().unwrap().contains("'fresh'"));
+    assert_eq!(failing_keys(&fixture).await, [KEY]);
 
     fixture.start_with(&["newer"], |service| service.jobs([("fresh", 1)])).await;
     fixture.ring.leave("old").await.unwrap();
@@ -295,6 +296,34 @@ async fn a_full_partition_stores_outcomes_and_starts_no_attempt_until_their_resu
     for key in &keys {
         assert_eq!(results_of(&fixture, key).await, ["job=1"], "{key}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_can_grow_its_key_while_the_keys_later_results_fill_the_partition() {
+    let fixture = Fixture::new(1);
+    fixture.start_with(&THREE, |service| service.quota(64 * 1024)).await;
+    fixture.handler.set_fails_results(true);
+
+    start_job(&fixture, KEY, "first", json!({"state_padding_bytes": 10_000})).await;
+    start_job(&fixture, KEY, "second", json!({"sleep_ms": 100, "result_padding_bytes": 100_000})).await;
+    fixture.ring.advance(SECOND).await;
+
+    fixture.handler.set_fails_results(false);
+    fixture.ring.advance(SECOND * 60).await;
+    assert_eq!(results_of(&fixture, KEY).await, ["first=1", "second=1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_replies_make_room_for_an_attempt_when_progress_has_filled_the_partition() {
+    let fixture = Fixture::new(1);
+    fixture.start_with(&THREE, |service| service.quota(64 * 1024)).await;
+    fixture.run_as("large", "caller", json!({"add": 1, "reply_padding_bytes": 40_000})).await.unwrap();
+
+    start_job(&fixture, "streams", "job", json!({"progress_bytes": 30_000, "sleep_ms": 250_000})).await;
+    start_job(&fixture, KEY, "job", json!({"failures": 1, "retry_after_ms": 90_000})).await;
+
+    fixture.ring.advance(SECOND * 110).await;
+    assert_eq!(results_of(&fixture, KEY).await, ["job=2"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,11 @@ import java.util.Map;
 import org.openapitools.api.DefaultApiDelegate;
 import org.openapitools.model.CallTurn;
 import org.openapitools.model.Health;
+import org.openapitools.model.JobRequest;
+import org.openapitools.model.JobResponse;
 import org.openapitools.model.MessageTurn;
+import org.openapitools.model.NewJob;
+import org.openapitools.model.ResultTurn;
 import org.openapitools.model.Send;
 import org.openapitools.model.TimerTurn;
 import org.openapitools.model.TurnResult;
@@ -24,9 +28,19 @@ final class GeneratedApp implements DefaultApiDelegate {
 
     @Override
     public ResponseEntity<Health> health() {
-        var health = new Health(Health.NullsEnum.IGNORE).operations(List.of("swap", "arm", "introduce")).batch(100);
+        var health = new Health(Health.NullsEnum.IGNORE).operations(List.of("swap", "arm", "introduce", "start"));
 
-        return ResponseEntity.ok(health);
+        return ResponseEntity.ok(health.jobs(Map.of("echo", 1)).batch(100));
+    }
+
+    @Override
+    public ResponseEntity<JobResponse> job(String operation, JobRequest job) {
+        return ResponseEntity.ok(new JobResponse().result(job.getBody()));
+    }
+
+    @Override
+    public ResponseEntity<TurnResult> result(ResultTurn turn) {
+        return ResponseEntity.ok(new TurnResult().state(List.of(turn.getName(), turn.getResult())));
     }
 
     @Override
@@ -37,6 +51,7 @@ final class GeneratedApp implements DefaultApiDelegate {
             case "swap" -> new TurnResult().state(body).reply(turn.getState());
             case "arm" -> new TurnResult().timer(900.0).timers(Map.of("named", 0.0));
             case "introduce" -> new TurnResult().addSendItem(new Send((String) body, "swap").body(turn.getKey()));
+            case "start" -> new TurnResult().putJobsItem("first", new NewJob("echo").body(body));
             default -> throw new IllegalArgumentException("unknown operation " + operation);
         });
     }

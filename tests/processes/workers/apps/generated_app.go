@@ -22,7 +22,10 @@ func ok(body any) (api.ImplResponse, error) {
 }
 
 func (worker) Health(context.Context) (api.ImplResponse, error) {
-	return ok(api.Health{Operations: &[]string{"swap", "arm", "introduce"}, Batch: pointer[int32](100), Nulls: "ignore"})
+	operations := []string{"swap", "arm", "introduce", "start"}
+	jobs := map[string]int32{"echo": 1}
+
+	return ok(api.Health{Operations: &operations, Jobs: &jobs, Batch: pointer[int32](100), Nulls: "ignore"})
 }
 
 func (worker) Call(_ context.Context, operation string, turn api.CallTurn) (api.ImplResponse, error) {
@@ -34,6 +37,8 @@ func (worker) Call(_ context.Context, operation string, turn api.CallTurn) (api.
 	case "introduce":
 		send := api.Send{Key: (*turn.Body).(string), Operation: "swap", Body: pointer[any](turn.Key)}
 		return ok(api.TurnResult{Send: &[]api.Send{send}})
+	case "start":
+		return ok(api.TurnResult{Jobs: &map[string]api.NewJob{"first": {Operation: "echo", Body: turn.Body}}})
 	default:
 		return api.Response(http.StatusInternalServerError, nil), fmt.Errorf("unknown operation %s", operation)
 	}
@@ -46,6 +51,14 @@ func (worker) Timer(_ context.Context, turn api.TimerTurn) (api.ImplResponse, er
 	}
 
 	return ok(api.TurnResult{State: pointer[any]([]any{turn.State, "unnamed"})})
+}
+
+func (worker) Job(_ context.Context, _ string, job api.JobRequest) (api.ImplResponse, error) {
+	return ok(api.JobResponse{Result: job.Body})
+}
+
+func (worker) Result(_ context.Context, turn api.ResultTurn) (api.ImplResponse, error) {
+	return ok(api.TurnResult{State: pointer[any]([]any{turn.Name, turn.Result})})
 }
 
 func (worker) Message(_ context.Context, turn api.MessageTurn) (api.ImplResponse, error) {

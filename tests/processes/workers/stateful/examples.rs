@@ -21,11 +21,15 @@ pub(super) fn require_frameworks() {
     }
 }
 
-/// Returns the program's path.
 fn build_go_worker(ring: &StatefulRing) -> String {
-    let program = ring.folder_of("go").join("stateful").display().to_string();
+    build_go(ring, "examples/workers/stateful.go")
+}
+
+/// Returns the program's path.
+pub(super) fn build_go(ring: &StatefulRing, source: &str) -> String {
+    let program = ring.folder_of("go").join("worker").display().to_string();
     let mut build = Command::new("go");
-    build.args(["build", "-o", &program, "examples/workers/stateful.go"]).current_dir(root());
+    build.args(["build", "-o", &program, source]).current_dir(root());
     assert!(build.status().unwrap_or_else(|_| skip("go")).success());
 
     program

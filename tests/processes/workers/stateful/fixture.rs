@@ -145,6 +145,24 @@ impl StatefulRing {
         self.call(name, "respond", &json!({ "key": key, "text": text })).await
     }
 
+    /// Has the scripted worker start the job `job`, of the operation `work` unless `fields` has another.
+    pub async fn start_job(&self, name: &str, key: &str, mut fields: Value) -> Answer {
+        fields.as_object_mut().unwrap().entry("operation").or_insert(json!("work"));
+
+        self.respond(name, key, &json!({ "jobs": { "job": fields } }).to_string().replace("FILLER", "FILL\\u0045R"))
+            .await
+    }
+
+    /// Waits for the turn of a job's result, which the scripted worker keeps as the state.
+    pub async fn result_turn(&self, name: &str, key: &str) -> Value {
+        eventually(LIMIT, &format!("the job of {key} has ended"), || async {
+            let report = get(self.node(name), &format!("/v1/state/{key}")).await.json();
+
+            if report["state"]["name"] == "job" { Ok(report["state"].clone()) } else { Err(report) }
+        })
+        .await
+    }
+
     /// The IDs of the key's turns that the node's scripted worker has recorded, one for each run.
     pub fn recorded_ids(&self, name: &str, key: &str) -> Vec<String> {
         let lines = std::fs::read_to_string(self.folder_of(name).join("ids")).unwrap_or_default();

@@ -130,7 +130,7 @@ async fn assert_follows_contract(worker: &str) {
     ring.settled().await;
 
     assert_keeps_any_json(&ring).await;
-    assert_handles_timers_and_sends(&ring).await;
+    assert_handles_timers_sends_and_jobs(&ring).await;
     assert_ignores_added_fields(&url).await;
     assert_handles_batches(&ring).await;
 }
@@ -145,12 +145,15 @@ async fn assert_keeps_any_json(ring: &StatefulRing) {
     }
 }
 
-async fn assert_handles_timers_and_sends(ring: &StatefulRing) {
+async fn assert_handles_timers_sends_and_jobs(ring: &StatefulRing) {
     call(ring, "arm", "timed", &Value::Null).await;
     ring.wait_for_state("w1", "timed", json!(["named", "unnamed"])).await;
 
     call(ring, "introduce", "sender", &json!("target")).await;
     ring.wait_for_state("w1", "target", json!("sender")).await;
+
+    call(ring, "start", "working", &json!({ "a": 1 })).await;
+    ring.wait_for_state("w1", "working", json!(["first", { "a": 1 }])).await;
 }
 
 /// Plays a later release's sidecar. The results must omit unset fields, because 0.6 rejects even a null `key`.

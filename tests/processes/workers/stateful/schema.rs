@@ -49,7 +49,17 @@ async fn the_document_describes_every_kind_of_request() {
         turns.push(("CallTurn", echoed.json()["turn"].clone()));
     }
 
-    assert_eq!(violations(&turns), vec![None; 6]);
+    ring.start_job("w1", "worked", json!({ "body": {} })).await;
+    let mut result = ring.result_turn("w1", "worked").await;
+    result.as_object_mut().unwrap().remove("trace");
+    result["result"].as_object_mut().unwrap().remove("trace");
+    assert_eq!(violations(&[("JobRequest", result["result"].clone())]), [None]);
+    turns.push(("ResultTurn", result));
+
+    ring.start_job("w1", "working", json!({ "body": { "chunks": [], "sleep": 3600 } })).await;
+    turns.push(("CallTurn", ring.call("w1", "echo", &json!({ "key": "working" })).await.json()["turn"].clone()));
+
+    assert_eq!(violations(&turns), vec![None; 8]);
     assert!(turns.iter().all(|(_, turn)| turn.get("state").is_some() && turn.get("timer").is_some()), "{turns:?}");
     assert!(violations(&[("TimerTurn", turns[1].1.clone())])[0].is_some(), "an undocumented field passes");
 }
@@ -65,6 +75,9 @@ async fn the_document_and_the_sidecar_accept_the_same_results() {
         json!({ "clear": ["state", "timer", "timers", "timer:a"] }),
         json!({ "send": [{ "key": "b", "operation": "hidden", "body": {}, "body_base64": null }] }),
         json!({ "publish": [{ "subject": "seen.a", "body": null, "body_base64": "AA==", "headers": { "a": "b" } }] }),
+        json!({ "jobs": { "a": { "operation": "work", "timeout": 1.5, "attempts": null } }, "clear": ["jobs", "job:b"] }),
+        json!({ "jobs": null }),
+        json!({ "jobs": { "a": { "operation": "work", "retries": 1 } } }),
         json!({ "key": "a" }),
         json!({ "key": null }),
         json!({ "key": 1 }),
@@ -77,7 +90,7 @@ async fn the_document_and_the_sidecar_accept_the_same_results() {
     ];
 
     let violations = violations(&results.clone().map(|result| ("TurnResult", result)));
-    assert_eq!(violations.iter().flatten().count(), 7, "{violations:?}");
+    assert_eq!(violations.iter().flatten().count(), 8, "{violations:?}");
 
     for (result, violation) in results.iter().zip(violations) {
         let answer = ring.respond("w1", "a", &result.to_string()).await;

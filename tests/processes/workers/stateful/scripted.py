@@ -4,6 +4,9 @@ In the folder CONTROL, the files in HEALTH_FAULTS fail its health checks, and `o
 `broken` makes it fail a `peek` without a body, and `zipped` makes it compress all responses. A turn with `record` in
 its body appends its key and ID to the file `ids`.
 
+The body of a job says how it responds, and `/result` keeps its turn as the state. The file `jobs` replaces that field
+of the health response.
+
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 """
 
@@ -49,6 +52,7 @@ class Handler(BaseHTTPRequestHandler):
         extra = (CONTROL / "operations").read_text().split() if (CONTROL / "operations").exists() else []
         offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"], "internal": ["hidden"]}
         offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
+        offered["jobs"] = json.loads((CONTROL / "jobs").read_text()) if (CONTROL / "jobs").exists() else {"work": 2}
 
         status = next((status for file, status in HEALTH_FAULTS.items() if (CONTROL / file).exists()), 200)
         if status != 200:
@@ -58,12 +62,47 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self):
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        if self.path.startswith("/job/"):
+            return self.run_job(json.loads(text))
+
         response = self.run_batch(text) if self.path == "/messages" else self.run_turn(text)
 
         if response is None:
             self.close_connection = True
         else:
             self.respond(*response)
+
+    def run_job(self, job):
+        script = job["body"] or {}
+        with open(CONTROL / "ids", "a") as file:
+            file.write(f"{job['key']} {job['id']}\n")
+
+        if script.get("crash") == "always" or script.get("crash") and job["attempt"] == 1:
+            os._exit(1)
+
+        while "wait for" in script and not (CONTROL / script["wait for"]).exists():
+            time.sleep(0.02)
+
+        if "chunks" not in script:
+            return self.respond(200, json.dumps({"result": {**job, "trace": self.headers["traceparent"]}}))
+
+        is_chunked = script.get("chunked", True)
+        self.close_connection = True
+        self.send_response_only(script.get("status", 200))
+        framing = {"Transfer-Encoding": "chunked"} if is_chunked else {}
+
+        for name, value in {**framing, "Connection": "close", **script.get("headers", {})}.items():
+            self.send_header(name, str(value))
+
+        self.end_headers()
+
+        for chunk in script["chunks"]:
+            content = chunk.replace("FILLER", "x" * script.get("filler", 0)).encode()
+            self.wfile.write(b"%x\r\n%s\r\n" % (len(content), content) if is_chunked else content)
+
+        time.sleep(script.get("sleep", 0))
+        if is_chunked and not script.get("cut"):
+            self.wfile.write(b"0\r\n\r\n")
 
     def run_batch(self, text):
         turns = json.loads(text)

@@ -8,5 +8,5 @@ module.exports = [
   ...typescript.configs.recommended.map((config) => ({ ...config, files: ["**/*.ts"] })),
   { ignores: ["src/**"], languageOptions: { globals: globals.node } },
   // The UI's tests pass functions to the browser.
-  { files: ["src/**", "tests/ui/**", "examples/auction/public/**"], languageOptions: { globals: globals.browser } },
+  { files: ["src/**", "tests/ui/**", "examples/*/public/**"], languageOptions: { globals: globals.browser } },
 ];

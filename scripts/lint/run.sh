@@ -45,13 +45,15 @@ cp examples/workers/stateful_express.cjs "$clients/express"
     "$clients/express/stateful_express.cjs"
 "${tsc[@]}" --module es2022 --moduleResolution bundler src/http/ui/assets/*.js
 "${tsc[@]}" --module es2022 --moduleResolution bundler --typeRoots "$tools/node_modules/@types" --types node \
-    --allowImportingTsExtensions --erasableSyntaxOnly examples/auction/worker.ts examples/auction/public/*.js
+    --allowImportingTsExtensions --erasableSyntaxOnly examples/auction/worker.ts examples/{auction,assistant}/public/*.js
 "$clients/typescript/node_modules/.bin/openapi-typescript" docs/reference/stateful-worker.yaml |
     diff examples/auction/contract.d.ts -
 files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go
 go vet examples/workers/stateful.go
+go vet examples/workers/trip.go
 go vet tests/processes/workers/apps/typed_app.go
+go vet tests/processes/workers/apps/jobs_app.go
 go -C "$clients/go" vet "$PWD/examples/clients/client.go"
 go -C benches/table/pcgroups vet
 go -C benches/table/plain vet

@@ -63,6 +63,16 @@ fn a_large_ring_is_updated_in_place() {
 }
 
 #[test]
+fn the_assistant_stores_one_answer_per_question_through_a_drain_and_a_crash() {
+    let frameworks = cli::root().join("target/clients/frameworks");
+    if !frameworks.is_dir() {
+        skip::skip("FastAPI");
+    }
+
+    assert!(command("assistant").env("FRAMEWORKS", frameworks).status().unwrap().success());
+}
+
+#[test]
 fn the_auction_conserves_money_through_nginx_a_drain_and_a_crash() {
     let mut node = command("auction");
     node.env("NGINX", cli::nginx()).env("TSX", cli::typescript_tools().join("tsx/dist/loader.mjs"));

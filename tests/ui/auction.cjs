@@ -4,7 +4,8 @@ const fs = require("node:fs");
 const { test } = require("node:test");
 const { PHONE, Site, audit, counts, eventually, freePort, shows } = require("./site.cjs");
 
-const USERS = ["alice", "bob", "carol"];
+const VIEWERS = Array.from({ length: 100 }, (_, number) => `viewer${number}`);
+const USERS = ["alice", "bob", "carol", ...VIEWERS];
 const PASSWORD = "secret";
 const WORKER = ["--import", process.env.TSX, "examples/auction/worker.ts"];
 const FLAGS = ["--forward-headers", "x-user", "--pass-status", "--consistency", "quorum", "--partitions", "8"];
@@ -85,6 +86,35 @@ test("two pages bid through a drain and a crash, and no money is lost", async (t
     assert.match(await (await asCarol("/v1/call/balance?key=bidder:alice", 1)).text(), /not your account/);
     assert.equal((await asCarol("/v1/call/earn?key=bidder:carol", 1)).status, 400);
     assert.equal((await asCarol("/v1/call/view?key=bidder:alice", 1)).status, 400);
+  });
+
+  await t.test("all users' watches of a lot share one read on each node", async () => {
+    const turns = async () => {
+      const texts = await Promise.all(nodes.map(async (node) => (await fetch(`${node.url}/metrics`)).text()));
+      return texts.reduce((sum, text) => sum + Number(text.match(/^nats_ring_state_calls_total (\d+)/m)[1]), 0);
+    };
+
+    const stopping = new AbortController();
+    const watchAs = async (user) => {
+      const headers = { Authorization: `Basic ${btoa(`${user}:${PASSWORD}`)}` };
+      const { body } = await fetch(`${url}/v1/watch/view?key=lot:shared`, { headers, signal: stopping.signal });
+      const events = body.pipeThrough(new TextDecoderStream()).getReader();
+
+      return async (pattern) => {
+        for (let text = ""; !pattern.test(text); ) text += (await events.read()).value;
+      };
+    };
+
+    const watches = await Promise.all(VIEWERS.map(watchAs));
+    await Promise.all(watches.map((receives) => receives(/data:/)));
+
+    const before = await turns();
+    await asCarol("/v1/call/open?key=lot:shared", { title: "Shared", seconds: 600 });
+    await Promise.all(watches.map((receives) => receives(/Shared/)));
+
+    const reads = (await turns()) - before;
+    assert.ok(reads < VIEWERS.length / 4, `${reads} turns`);
+    stopping.abort();
   });
 
   await t.test("bids continue while the lot's owner drains, and while the next one crashes", async () => {

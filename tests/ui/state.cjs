@@ -69,7 +69,11 @@ test("a stuck key is listed as failing, and shows its cause and its last turns",
 
   const send = [{ key: "stuck", operation: "add", body: "fail" }];
   const timers = { "<i>remind</i>": 3600, pending_messages: 3600, state: 3600 };
-  const text = JSON.stringify({ state: 7, timer: 3600, timers, send, publish });
+  const jobs = {
+    "<i>draft</i>": { operation: "work", body: { chunks: ['{"progress":"<b>half</b>"}'], sleep: 3600 } },
+    pay: { operation: "work", body: { status: 500, chunks: ["declined"], headers: { "Retry-After": 3600 } } },
+  };
+  const text = JSON.stringify({ state: 7, timer: 3600, timers, jobs, send, publish });
   await node.json("/v1/call/respond", { key: "stuck", text });
 
   await eventually(async () => {
@@ -86,6 +90,8 @@ test("a stuck key is listed as failing, and shows its cause and its last turns",
   await page.click("#state-list tbody button");
   await shows(page, "#state-waiting", /publish seen\.<b>x<\/b> and 1 more Failed attempts \d+ Last error .+ Next attempt/);
   await shows(page, "#state-waiting", /send add from stuck Failed attempts/);
+  await shows(page, "#state-jobs", /Job <i>draft<\/i> \(work\): running Progress "<b>half<\/b>"/);
+  await shows(page, "#state-jobs", /Job pay \(work\): waiting Failed attempts 1 Last error .*declined Next attempt in/);
   await shows(page, "#state-facts", /Timer <i>remind<\/i> in /);
   await shows(page, "#state-turns", /call respond 1 ok/);
   await shows(page, "#state-turns", /send add from stuck \d+ internal/);

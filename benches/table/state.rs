@@ -4,6 +4,7 @@
 //! - `fill NATS RING KEYS` gives each key a state and a timer.
 //! - `add NATS RING KEYS SECONDS` has 64 callers add to those keys, and prints the calls per second.
 //! - `pass NATS RING HOPS` starts a chain of sends at each of 1,000 keys, and prints the sends per second.
+//! - `work NATS RING HOPS` does the same with chains of jobs.
 //! - `recover NATS RING PID` kills a node, and prints the seconds until 1,000 keys have been added to again.
 
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
-use nats_ring::state::{StateHandler, Stateful, Turn};
+use nats_ring::state::{JobAttempt, JobError, JobResult, NewJob, StateHandler, Stateful, Turn};
 use nats_ring::{
     ConnectOptions, NodeBuilder, NodeName, Request, RingClient, RingName, ServiceError, async_trait, json,
 };
@@ -35,7 +36,9 @@ pub(crate) fn run(arguments: &[&str]) -> Done {
         ["add", nats, ring, keys, seconds] => {
             single_thread()?.block_on(add(nats, ring, keys.parse()?, Duration::from_secs(seconds.parse()?)))
         }
-        ["pass", nats, ring, hops] => single_thread()?.block_on(pass(nats, ring, hops.parse()?)),
+        [operation @ ("pass" | "work"), nats, ring, hops] => {
+            single_thread()?.block_on(run_chains(operation, nats, ring, hops.parse()?))
+        }
         ["recover", nats, ring, pid] => single_thread()?.block_on(recover(nats, ring, pid.parse()?)),
         _ => Err("run by make bench-state".into()),
     }
@@ -48,8 +51,10 @@ impl StateHandler for Counter {
     type State = i64;
 
     async fn call(&self, turn: &mut Turn<i64>, request: Request) -> Result<Bytes, ServiceError> {
-        if request.operation == "pass" {
-            return pass_on(turn, request.json()?);
+        match &*request.operation {
+            "pass" => return pass_on(turn, request.json()?),
+            "work" => return work_on(turn, request.json()?).map(|()| Bytes::new()),
+            _ => {}
         }
 
         let count = turn.state().unwrap_or(&0) + request.json::<i64>()?;
@@ -61,6 +66,26 @@ impl StateHandler for Counter {
 
         json(&count)
     }
+
+    async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError> {
+        job.set_progress(job.name())?;
+        Ok(job.body().clone())
+    }
+
+    async fn job_result(&self, turn: &mut Turn<i64>, result: JobResult) -> Result<(), ServiceError> {
+        work_on(turn, result.json()?.map_err(ServiceError::internal)?)
+    }
+}
+
+/// Each job has a name of its own, so that anything that is kept by name would show.
+fn work_on(turn: &mut Turn<i64>, (number, hops): (u64, u64)) -> Result<(), ServiceError> {
+    *turn.state_or_default() += 1;
+
+    if hops > 0 {
+        turn.start_job(&turn.id().to_string(), NewJob::new("echo", json(&(number, hops - 1))?));
+    }
+
+    Ok(())
 }
 
 /// Each hop maps the keys to each other one to one, so all of them get the same number of turns.
@@ -77,7 +102,7 @@ fn pass_on(turn: &mut Turn<i64>, (number, hops): (u64, u64)) -> Result<Bytes, Se
 
 async fn node(nats: &str, ring: &str, name: &str) -> Done {
     let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(name)?);
-    Ok(Stateful::new(Counter).start(node).await?.wait().await?)
+    Ok(Stateful::new(Counter).jobs([("echo", 64)]).start(node).await?.wait().await?)
 }
 
 async fn connect(nats: &str, ring: &str) -> Done<RingClient> {
@@ -116,13 +141,13 @@ async fn add(nats: &str, ring: &str, keys: u64, during: Duration) -> Done {
     Ok(())
 }
 
-async fn pass(nats: &str, ring: &str, hops: u64) -> Done {
+async fn run_chains(operation: &str, nats: &str, ring: &str, hops: u64) -> Done {
     let client = connect(nats, ring).await?;
     let count_of = async |number| client.call(key(number), "add", "0").await?.json::<u64>();
     let expected = count_of(0).await? + 1 + hops;
     let started_at = Instant::now();
 
-    let start = async |number| client.call(key(number), "pass", json(&(number, hops))?).await;
+    let start = async |number| client.call(key(number), operation, json(&(number, hops))?).await;
     try_join_all((0..PASSING_KEYS).map(start)).await?;
 
     for number in 0..PASSING_KEYS {

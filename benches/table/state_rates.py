@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 import threading
 import time
@@ -16,7 +17,7 @@ from urllib.request import urlopen
 
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
 from watchers import connect, encode_call, open_watch, read_event, read_reply, watching
-from workers import compare, create_stream, wait_for_ring
+from workers import ROUNDS, compare, create_stream, wait_for_ring
 
 SECONDS = 2
 # Each key is read three times.
@@ -25,6 +26,9 @@ BASELINE = os.environ.get("BASELINE")
 CALL = '{"key":"key-%d","by":1}'
 TIMED_CALL = '{"key":"key-%d","timed":true}'
 STRAY_CALLS_PER_SECOND = 50
+PARKED_JOBS = 10_000
+STREAMING_JOBS = 100
+REPORTS_PER_JOB = 50
 TURN = '{"key":"key-%d","id":"0123456789abcdef0123456789abcdef","timer":null,"body":{"key":"key-1","by":1},"state":7}'
 
 
@@ -193,9 +197,9 @@ class Bank:
 
         return median(durations) * 1e6
 
-    def send_micros(self) -> float:
-        """From the end of the sender's handler, so this includes its commit."""
-        self.call_micros("send")
+    def delay_micros(self, operation: str) -> float:
+        """Until a send's turn or a job. It counts from the end of the first handler, so it includes that commit."""
+        self.call_micros(operation)
         return float(median(self.take_delays()))
 
     def loaded_send_micros(self) -> float:
@@ -245,6 +249,31 @@ class Bank:
             finally:
                 is_done.set()
                 caller.result()
+
+    def start_jobs(self, operation: str, key: str, count: int) -> None:
+        body = json.dumps({"key": key, "count": count}).encode()
+        urlopen(f"http://127.0.0.1:{self.port}/v1/call/{operation}", body, timeout=10).close()
+
+    def park_jobs(self) -> None:
+        for number in range(1, 1001):
+            self.start_jobs("park", f"parked-{number}", PARKED_JOBS // 1000)
+
+        wait_for("all jobs are running", lambda: self.total("parked") == PARKED_JOBS)
+
+    def progress_delays_ms(self) -> list[float]:
+        """One for each progress that has reached its watcher."""
+        keys = [f"streaming-{number}" for number in range(STREAMING_JOBS)]
+        results = self.total("credits") + len(keys)
+        started_micros = time.monotonic() * 1e6
+
+        with watching(self.port, keys) as chunks:
+            for key in keys:
+                self.start_jobs("stream", key, REPORTS_PER_JOB)
+
+            wait_for("all jobs have ended", lambda: self.total("credits") == results)
+
+        events = [(at, int(micros)) for at, chunk in chunks for micros in re.findall(rb"data: (\d+)\n", chunk)]
+        return [at * 1e3 - micros / 1e3 for at, micros in events if micros > started_micros]
 
     def event_micros(self) -> float:
         """The median time from a call's reply to the event."""
@@ -315,7 +344,7 @@ def sends() -> None:
         )
         compare(
             "µs from a turn to its send's turn, and of one call",
-            with_sends.send_micros,
+            lambda: with_sends.delay_micros("send"),
             lambda: with_sends.call_micros("add"),
         )
 
@@ -342,14 +371,42 @@ def isolation() -> None:
         )
 
 
-def memory() -> None:
+def jobs() -> None:
     with Ground() as ground:
-        ring = RustRing(ground, "memory", 1000)
+        bank = Bank(ground, "jobs")
 
-        for sent in range(100_000, 1_000_001, 100_000):
-            rate = float(ring.run("pass", 100))
-            resident_mib = sum(map(resident_bytes, ring.pids)) / 3 / 2**20
-            print(f"resident MiB per node after {sent:,} sends: {resident_mib:.1f}, at {rate:,.0f} sends/s", flush=True)
+        def call_rate(ring: Bank) -> Callable[[], float]:
+            return lambda: post_rate(ring.port, "/v1/call/add", 64, 1000, CALL)
+
+        compare(
+            "µs from a turn to its job, and of one call",
+            lambda: bank.delay_micros("job"),
+            lambda: bank.call_micros("add"),
+        )
+        compare("completed empty jobs/s, and calls/s", lambda: bank.transfer_rate("job"), call_rate(bank))
+
+        delays = [delay for _ in range(ROUNDS) for delay in bank.progress_delays_ms()]
+        print(
+            f"ms from a progress to its event: median {median(delays):.1f}, 99th percentile "
+            f"{quantiles(delays, n=100)[98]:.1f}, for {len(delays):,} of {ROUNDS * STREAMING_JOBS * REPORTS_PER_JOB:,}",
+            flush=True,
+        )
+
+        parked = Bank(ground, "parked")
+        parked.park_jobs()
+        compare("calls/s beside 10,000 running jobs, and beside none", call_rate(parked), call_rate(bank))
+        assert parked.total("parked") == PARKED_JOBS
+
+
+def memory() -> None:
+    for name, program in (("sends", "pass"), ("jobs", "work")):
+        with Ground() as ground:
+            ring = RustRing(ground, "memory", 1000)
+
+            for count in range(100_000, 1_000_001, 100_000):
+                rate = float(ring.run(program, 100))
+                mib = sum(map(resident_bytes, ring.pids)) / 3 / 2**20
+                print(f"resident MiB per node after {count:,} {name}: {mib:.1f}, at {rate:,.0f} {name}/s", flush=True)
 
 
 def release() -> None:
@@ -379,7 +436,7 @@ def release() -> None:
             compare(f"calls/s to a Rust handler, {keys} keys", our_ring.rate, their_ring.rate)
 
 
-PARTS = {part.__name__: part for part in (sidecars, library, scale, sends, isolation, watches, memory)}
+PARTS = {part.__name__: part for part in (sidecars, library, scale, sends, isolation, jobs, watches, memory)}
 if BASELINE:
     PARTS["release"] = release
 

@@ -4,6 +4,7 @@ import json
 import resource
 import selectors
 import socket
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from threading import Event, Thread
@@ -43,12 +44,12 @@ def open_watch(port: int, key: str) -> socket.socket:
 
 
 @contextmanager
-def watching(port: int, keys: Iterable[str]) -> Iterator[list[bytes]]:
-    """Keeps a watch of each key open, and collects what they receive. Fails if one ends or reports an error."""
+def watching(port: int, keys: Iterable[str]) -> Iterator[list[tuple[float, bytes]]]:
+    """Keeps a watch of each key open, and collects what they receive and when. Fails if one ends or has an error."""
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
 
-    chunks: list[bytes] = []
+    chunks: list[tuple[float, bytes]] = []
     stopping = Event()
 
     with ExitStack() as stack:
@@ -60,7 +61,7 @@ def watching(port: int, keys: Iterable[str]) -> Iterator[list[bytes]]:
 
         def collect() -> None:
             while not stopping.is_set():
-                chunks.extend(ready.data.recv(4096) for ready, _ in selector.select(0.1))
+                chunks.extend((time.monotonic(), ready.data.recv(4096)) for ready, _ in selector.select(0.1))
 
         collector = Thread(target=collect)
         collector.start()
@@ -69,4 +70,4 @@ def watching(port: int, keys: Iterable[str]) -> Iterator[list[bytes]]:
 
         yield chunks
 
-    assert all(chunk and b"error" not in chunk for chunk in chunks)
+    assert all(chunk and b"error" not in chunk for _, chunk in chunks)

@@ -35,12 +35,14 @@ macro_rules! pages {
 pages! {
     readme: "README.md",
     getting_started: "docs/getting-started.md",
+    assistant: "docs/guides/assistant.md",
     auction: "docs/guides/auction.md",
     backup: "docs/guides/backup.md",
     databases: "docs/guides/databases.md",
     deploying: "docs/guides/deploying.md",
     hot_keys: "docs/guides/hot-keys.md",
     invalidation: "docs/guides/invalidation.md",
+    jobs: "docs/guides/jobs.md",
     locks: "docs/guides/locks.md",
     memory: "docs/guides/memory.md",
     monitoring: "docs/guides/monitoring.md",
@@ -108,6 +110,14 @@ async fn follow_page(path: &str) {
         reader.sandbox.add_npm();
     }
 
+    if examples.iter().any(|example| runs(example, "pip")) {
+        reader.sandbox.add_pip();
+    }
+
+    if examples.iter().any(|example| runs(example, "go")) {
+        reader.sandbox.add_go();
+    }
+
     if examples.iter().any(|e| runs(e, "sqlite3")) && Command::new("sqlite3").arg("--version").output().is_err() {
         skip("sqlite3");
     }
@@ -117,21 +127,31 @@ async fn follow_page(path: &str) {
     }
 }
 
+/// Asserts that each block of the page in this language is part of the file.
+fn assert_quotes(page: &str, language: &str, file: &str) {
+    let unindented = |text: &str| Vec::from_iter(text.lines().map(str::trim_start)).join("\n");
+    let page = read(page);
+    let source = unindented(&read(file));
+
+    let opening = format!("```{language}\n");
+    assert!(page.contains(&opening));
+
+    for rest in page.split(&opening).skip(1) {
+        let (block, _) = rest.split_once("```").unwrap();
+        assert!(source.contains(&unindented(block)), "{file} lacks:\n{block}");
+    }
+}
+
 #[test]
 fn the_tutorial_quotes_the_auctions_files() {
-    let page = read("docs/guides/auction.md");
-    let unindented = |text: &str| Vec::from_iter(text.lines().map(str::trim_start)).join("\n");
-
     for (language, file) in [("ts", "auction.ts"), ("js", "public/ring.js"), ("nginx", "nginx.conf")] {
-        let source = unindented(&read(&format!("examples/auction/{file}")));
-        let opening = format!("```{language}\n");
-        assert!(page.contains(&opening));
-
-        for rest in page.split(&opening).skip(1) {
-            let (block, _) = rest.split_once("```").unwrap();
-            assert!(source.contains(&unindented(block)), "{file} lacks:\n{block}");
-        }
+        assert_quotes("docs/guides/auction.md", language, &format!("examples/auction/{file}"));
     }
+}
+
+#[test]
+fn the_recipes_quote_their_worker() {
+    assert_quotes("docs/guides/recipes.md", "python", "examples/workers/recipes.py");
 }
 
 #[test]

@@ -63,8 +63,10 @@ impl Reader {
             })
             .await;
         } else if line.starts_with(DEV) {
-            self.sandbox
-                .start(&line.replace(DEV, &format!("{DEV} --nats-port 4222 --http-from 0 --site-port 8080")), TERMINAL);
+            let site_port = if line.contains("--site ") { "--site-port 8080" } else { "" };
+            let with_ports = format!("{DEV} --nats-port 4222 --http-from 0 {site_port}");
+
+            self.sandbox.start(&line.replace(DEV, &with_ports), TERMINAL);
             eventually(STEP_LIMIT, line, || async {
                 let log = self.sandbox.log(TERMINAL);
                 if log.contains("Press Ctrl-C") { Ok(()) } else { Err(log) }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::cli::{PROGRAM, nats_cli, nats_server, root, typescript_tools};
+use crate::common::skip::skip;
 use crate::server_conf::{ConfFolder, PortMap};
 
 /// The limit for any one step. Generous, because other tests share the machine.
@@ -30,6 +31,12 @@ struct Process {
     line: String,
     child: Child,
     log: String,
+}
+
+fn output_of(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).output().unwrap_or_else(|_| skip(program));
+
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 impl Sandbox {
@@ -80,6 +87,27 @@ impl Sandbox {
         let link = format!("for name; do ln -s '{}'/\"$name\" .bin; done", programs.display());
 
         self.shim("npm", &format!("[ \"$1 $2\" = 'install --global' ] || exit 99\nshift 2\n{link}"));
+    }
+
+    /// Lets `pip install` check that its packages are among those of the tests. Skips the test without them.
+    pub fn add_pip(&self) {
+        let packages = root().join("target/clients/frameworks");
+        if !packages.is_dir() {
+            skip("FastAPI");
+        }
+
+        let python = output_of("python3", &["-c", "import sys; print(sys.executable)"]);
+        let packages = packages.display();
+
+        self.shim("python3", &format!("PYTHONPATH='{packages}' exec '{python}' -B \"$@\""));
+        self.shim("pip", &format!("[ $1 = install ] || exit 99\nshift\ncd '{packages}' && ls -d \"$@\" > /dev/null"));
+    }
+
+    /// Lets `go` keep its cache, which is outside this home. Skips the test if it is not installed.
+    pub fn add_go(&self) {
+        let [root, cache] = ["GOROOT", "GOCACHE"].map(|name| output_of("go", &["env", name]));
+
+        self.shim("go", &format!("GOCACHE='{cache}' exec '{root}/bin/go' \"$@\""));
     }
 
     pub fn path(&self) -> &Path {

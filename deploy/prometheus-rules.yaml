@@ -232,7 +232,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Timers or sends keep failing or waiting, or outgoing messages cannot be published"
+          summary: "Timers, sends or job results keep failing or waiting, jobs cannot start, or outgoing messages cannot be published"
           description: "Read the cause from nats-ring alerts"
       - alert: NatsRingNodeDegraded
         expr: "nats_ring_alert_active{alert=\"node-degraded\"} == 1"

@@ -157,7 +157,7 @@ impl JobClient {
         trial: JobTrial<'_>,
         error: JobError,
     ) -> JobError {
-        let blame = trial.blame();
+        let verdict = trial.judge();
         sleep(COINCIDENCE_TIME).await;
 
         let fails_check = instance.failure().is_none() && link.fails_health_check().await;
@@ -166,14 +166,15 @@ impl JobClient {
             return error;
         }
 
-        let JobHold { crashes, held_for } = trial.record_crash(blame);
+        trial.record_crash(verdict);
+        let delay = verdict.delay();
         let reason = instance.failure().unwrap_or(&error.cause);
 
-        let (cause, kind) = match blame {
-            Blame::Own if held_for.is_zero() => ("the worker failed".to_owned(), JobErrorKind::Failed(None)),
-            Blame::Own => (describe_hold(crashes), JobErrorKind::HeldBack(held_for)),
+        let (cause, kind) = match verdict.blame {
+            Blame::Own if delay.is_zero() => ("the worker failed".to_owned(), JobErrorKind::Failed(None)),
+            Blame::Own => (describe_hold(verdict.crashes), JobErrorKind::HeldBack { delay, has_run: true }),
             Blame::Shared | Blame::None => {
-                ("the worker failed, perhaps because of another job".to_owned(), JobErrorKind::Postponed(held_for))
+                ("the worker failed, perhaps because of another job".to_owned(), JobErrorKind::Postponed(delay))
             }
         };
 
@@ -289,7 +290,7 @@ fn describe_hold(crashes: u32) -> String {
 }
 
 fn held_error(JobHold { crashes, held_for }: JobHold) -> JobError {
-    JobError { cause: describe_hold(crashes), kind: JobErrorKind::Postponed(held_for) }
+    JobError { cause: describe_hold(crashes), kind: JobErrorKind::HeldBack { delay: held_for, has_run: false } }
 }
 
 fn describe_invalid(reason: &str) -> String {

@@ -23,6 +23,9 @@ pub(super) struct CrashReport {
     /// Zero once the worker has survived it.
     pub(super) crashes: u32,
     pub(super) held_ms: u32,
+    /// For a job, how long it had run at its last crash.
+    #[serde(default)]
+    pub(super) age_ms: u32,
     /// Earlier releases set this if the work has only broken its own connection, which is no crash.
     fails_alone: bool,
 }
@@ -32,6 +35,7 @@ struct Suspicion {
     crashes: u32,
     changed_at: Time,
     held_until: Time,
+    age_ms: u32,
 }
 
 /// An attempt that got no response.
@@ -55,9 +59,9 @@ pub(super) struct CrashCounts {
 impl CrashCounts {
     pub(super) fn report_of(&self, work: WorkId, now: Time) -> CrashReport {
         let current = self.suspicions.get(&work).filter(|suspicion| now.since(suspicion.changed_at) < RETENTION);
-        let Suspicion { crashes, held_until, .. } = current.copied().unwrap_or_default();
+        let Suspicion { crashes, held_until, age_ms, .. } = current.copied().unwrap_or_default();
 
-        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32, fails_alone: false }
+        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32, age_ms, fails_alone: false }
     }
 
     pub(super) fn record_survival(&mut self, work: WorkId) {
@@ -87,6 +91,13 @@ impl CrashCounts {
 
     pub(super) fn record_crash(&mut self, work: WorkId, attempt: &UnansweredAttempt, now: Time) {
         self.adopt(self.report_after_crash(work, attempt, now), now);
+        self.unreported.insert(work);
+    }
+
+    pub(super) fn record_job_crash(&mut self, work: WorkId, crashes: u32, age: Duration, hold: Duration, now: Time) {
+        let [age_ms, held_ms] = [age, hold].map(|duration| duration.as_millis() as u32);
+
+        self.adopt(CrashReport { work, crashes, held_ms, age_ms, fails_alone: false }, now);
         self.unreported.insert(work);
     }
 
@@ -129,7 +140,9 @@ impl CrashCounts {
     }
 
     /// A key has one owner at a time, so the latest report is the right one.
-    pub(super) fn adopt(&mut self, CrashReport { work, crashes, held_ms, fails_alone }: CrashReport, now: Time) {
+    pub(super) fn adopt(&mut self, report: CrashReport, now: Time) {
+        let CrashReport { work, crashes, held_ms, age_ms, fails_alone } = report;
+
         if crashes == 0 || fails_alone {
             self.unanswered.remove(&work);
             self.suspicions.remove(&work);
@@ -145,7 +158,7 @@ impl CrashCounts {
         }
 
         let held_until = now + Duration::from_millis(held_ms.into());
-        self.suspicions.insert(work, Suspicion { crashes, changed_at: now, held_until });
+        self.suspicions.insert(work, Suspicion { crashes, changed_at: now, held_until, age_ms });
     }
 
     pub(super) fn has_reports(&self) -> bool {

@@ -1,62 +1,127 @@
 //! Finds the job that crashes a worker, so that it does not use up the attempts of the jobs that run beside it.
 //!
-//! Jobs are too long to run alone. But the guilty one sees every crash, so once another has missed one, their counts
-//! tell them apart. Random delays make that happen. Start at `CrashSuspects::admit_job`.
+//! Jobs are too long to run alone. But the guilty one crashes the worker at about the same *age* in each attempt,
+//! whereas the others do so only by chance, and random delays end that. Start at `CrashSuspects::admit_job`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::CrashSuspects;
-use super::counts::{CrashReport, UnansweredAttempt};
-use super::policy::WorkId;
+use super::counts::CrashReport;
+use super::policy::{WorkId, hold_after};
+use super::{CrashSuspects, SuspectState};
 use crate::sidecar::instance::WorkerInstance;
-use crate::types::{BootClock, Clock, RequestId, Time};
+use crate::types::{Backoff, BootClock, Clock, RequestId, Time};
+
+/// Two ages are about the same if neither exceeds twice the other by more than this.
+const AGE_TOLERANCE: Duration = Duration::from_millis(500);
+/// The attempts that break within this time have seen the same crash.
+const CRASH_DURATION: Duration = Duration::from_millis(250);
+/// Jobs that share the blame wait for at least this multiple of their age, so that their next ages differ.
+const DELAY_PER_AGE: u32 = 3;
+const SHARED_DELAY_MIN: Duration = Duration::from_secs(1);
+const SHARED_DELAY_MAX: Duration = Duration::from_secs(120);
 
 /// A job's share in a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::sidecar) enum Blame {
-    /// Another running job has seen more crashes.
+    /// Another running job has a longer streak.
     None,
-    /// It has seen an earlier crash, and so has another running job just as often.
+    /// Another running job has as long a streak.
     Shared,
-    /// It has seen more crashes than any other running job, or none of them has seen one.
+    /// It has the longest streak, or no running job has one.
     Own,
 }
 
-/// A job's count of crashes, and the rest of its hold, if it has one.
+/// What a crash means for one job.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::sidecar) struct JobVerdict {
+    pub(in crate::sidecar) blame: Blame,
+    /// Its crashes in a row at about the same age, including this one.
+    pub(in crate::sidecar) crashes: u32,
+    age: Duration,
+}
+
+impl JobVerdict {
+    /// The least time until the job runs again. With `Blame::Own`, this is its hold.
+    pub(in crate::sidecar) fn delay(&self) -> Duration {
+        match self.blame {
+            Blame::None => Duration::ZERO,
+            Blame::Shared => {
+                // Jobs whose delays all end while the worker restarts would start together again.
+                let backoff = Backoff::new(SHARED_DELAY_MIN, SHARED_DELAY_MAX).delay_after(self.crashes - 1);
+                (self.age * DELAY_PER_AGE).clamp(backoff, SHARED_DELAY_MAX)
+            }
+            Blame::Own => hold_after(self.crashes, self.age),
+        }
+    }
+}
+
+/// A held job's count of crashes, and the rest of its hold.
 pub(in crate::sidecar) struct JobHold {
     pub(in crate::sidecar) crashes: u32,
     pub(in crate::sidecar) held_for: Duration,
 }
 
-impl From<CrashReport> for JobHold {
-    fn from(report: CrashReport) -> Self {
-        Self { crashes: report.crashes, held_for: Duration::from_millis(report.held_ms.into()) }
+/// A running attempt, with the job's earlier crashes.
+#[derive(Clone, Copy)]
+struct JobRun {
+    sent_at: Time,
+    crashes: u32,
+    last_crash_age: Duration,
+}
+
+impl JobRun {
+    /// The earlier crashes that one at this time repeats.
+    fn streak_at(self, now: Time) -> u32 {
+        let age = now.since(self.sent_at);
+        let is_same_age = age.max(self.last_crash_age) <= age.min(self.last_crash_age) * 2 + AGE_TOLERANCE;
+
+        if is_same_age { self.crashes } else { 0 }
     }
 }
 
-/// How many jobs are running with each count of crashes.
+/// The running jobs at the moment of a crash.
+#[derive(Clone, Copy)]
+struct CrashSummary {
+    at: Time,
+    longest_streak: u32,
+    jobs_with_longest_streak: usize,
+}
+
+/// The running jobs that have seen a crash.
 #[derive(Default)]
-pub(super) struct RunningJobs(BTreeMap<u32, usize>);
+pub(super) struct RunningSuspects {
+    runs: BTreeMap<WorkId, JobRun>,
+    /// Lets all jobs be judged by the same moment, and in one pass.
+    last_crash: Option<CrashSummary>,
+}
 
-impl RunningJobs {
-    fn add(&mut self, crashes: u32) {
-        *self.0.entry(crashes).or_default() += 1;
-    }
+impl RunningSuspects {
+    fn judge(&mut self, run: JobRun, now: Time) -> JobVerdict {
+        let is_same_crash = |crash: &CrashSummary| now.since(crash.at) < CRASH_DURATION && run.sent_at <= crash.at;
+        let crash = self.last_crash.filter(is_same_crash).unwrap_or_else(|| self.summarise(now));
+        self.last_crash = Some(crash);
 
-    fn remove(&mut self, crashes: u32) {
-        self.0.entry(crashes).and_modify(|count| *count -= 1);
-        self.0.retain(|_, count| *count > 0);
-    }
+        let streak = run.streak_at(crash.at);
+        let age = crash.at.since(run.sent_at);
 
-    /// For one of the running jobs.
-    fn blame_for(&self, crashes: u32) -> Blame {
-        match self.0.last_key_value() {
-            Some((highest, _)) if *highest > crashes => Blame::None,
-            Some((1.., 2..)) => Blame::Shared,
-            _ => Blame::Own,
+        match crash {
+            _ if streak < crash.longest_streak => JobVerdict { blame: Blame::None, crashes: 1, age },
+            CrashSummary { longest_streak: 1.., jobs_with_longest_streak: 2.., .. } => {
+                JobVerdict { blame: Blame::Shared, crashes: streak.saturating_add(1), age }
+            }
+            _ => JobVerdict { blame: Blame::Own, crashes: streak.saturating_add(1), age },
         }
+    }
+
+    fn summarise(&self, at: Time) -> CrashSummary {
+        let streaks = || self.runs.values().map(|run| run.streak_at(at));
+
+        let longest_streak = streaks().max().unwrap_or(0);
+        let jobs_with_longest_streak = streaks().filter(|streak| *streak == longest_streak).count();
+
+        CrashSummary { at, longest_streak, jobs_with_longest_streak }
     }
 }
 
@@ -75,13 +140,17 @@ impl CrashSuspects {
         let sent_at = BootClock.now();
 
         let mut state = self.state();
-        let hold = JobHold::from(state.counts.report_of(work, sent_at));
-        if !hold.held_for.is_zero() {
-            return Err(hold);
+        let CrashReport { crashes, held_ms, age_ms, .. } = state.counts.report_of(work, sent_at);
+        if held_ms > 0 {
+            return Err(JobHold { crashes, held_for: Duration::from_millis(held_ms.into()) });
         }
 
-        state.running_jobs.add(hold.crashes);
-        Ok(JobTrial { suspects: self, work, crashes: hold.crashes, instance, sent_at, is_judged: false })
+        let run = JobRun { sent_at, crashes, last_crash_age: Duration::from_millis(age_ms.into()) };
+        if crashes > 0 {
+            state.running_jobs.runs.insert(work, run);
+        }
+
+        Ok(JobTrial { suspects: self, work, run, instance, is_judged: false })
     }
 }
 
@@ -89,17 +158,16 @@ impl CrashSuspects {
 pub(in crate::sidecar) struct JobTrial<'a> {
     suspects: &'a CrashSuspects,
     work: WorkId,
-    /// When it began.
-    crashes: u32,
+    run: JobRun,
     instance: Arc<WorkerInstance>,
-    sent_at: Time,
     is_judged: bool,
 }
 
 impl JobTrial<'_> {
-    /// Call this as soon as the attempt has broken, while the other jobs still count as running.
-    pub(in crate::sidecar) fn blame(&self) -> Blame {
-        self.suspects.state().running_jobs.blame_for(self.crashes)
+    /// Supposes that the worker has just crashed. Call this as soon as the attempt has broken, while the other jobs
+    /// still count as running.
+    pub(in crate::sidecar) fn judge(&self) -> JobVerdict {
+        self.suspects.state().running_jobs.judge(self.run, BootClock.now())
     }
 
     pub(in crate::sidecar) fn record_survival(mut self) {
@@ -107,21 +175,15 @@ impl JobTrial<'_> {
         self.suspects.update(|state| state.counts.record_survival(self.work));
     }
 
-    pub(in crate::sidecar) fn record_crash(mut self, blame: Blame) -> JobHold {
+    pub(in crate::sidecar) fn record_crash(mut self, verdict: JobVerdict) {
         self.is_judged = true;
-        let now = BootClock.now();
-
-        if blame != Blame::None {
-            self.suspects.update(|state| state.counts.record_crash(self.work, &self.attempt(now), now));
-        }
-
-        self.suspects.state().counts.report_of(self.work, now).into()
+        self.suspects.update(|state| self.record_in(state, verdict));
     }
 
-    fn attempt(&self, ended_at: Time) -> UnansweredAttempt {
-        let instance = Arc::clone(&self.instance);
+    fn record_in(&self, state: &mut SuspectState, verdict: JobVerdict) {
+        let hold = if verdict.blame == Blame::Own { verdict.delay() } else { Duration::ZERO };
 
-        UnansweredAttempt { earlier_crashes: self.crashes, sent_at: self.sent_at, ended_at, instance }
+        state.counts.record_job_crash(self.work, verdict.crashes, verdict.age, hold, BootClock.now());
     }
 }
 
@@ -131,12 +193,12 @@ impl Drop for JobTrial<'_> {
         let is_worker_failing = self.instance.is_silent() || self.instance.failure().is_some();
 
         self.suspects.update(|state| {
-            if !self.is_judged && is_worker_failing && state.running_jobs.blame_for(self.crashes) != Blame::None {
-                let now = BootClock.now();
-                state.counts.record_silence(self.work, self.attempt(now), now);
+            if !self.is_judged && is_worker_failing {
+                let verdict = state.running_jobs.judge(self.run, BootClock.now());
+                self.record_in(state, verdict);
             }
 
-            state.running_jobs.remove(self.crashes);
+            state.running_jobs.runs.remove(&self.work);
         });
     }
 }
@@ -145,18 +207,41 @@ impl Drop for JobTrial<'_> {
 mod tests {
     use super::*;
 
+    /// Each job is given as its age now, its earlier crashes, and its age at the last of them, in seconds.
+    fn blames_of(jobs: &[(u64, u32, u64)]) -> Vec<Blame> {
+        let now = Time::ZERO + Duration::from_secs(1000);
+        let runs = Vec::from_iter(jobs.iter().map(|&(age, crashes, last_age)| JobRun {
+            sent_at: now - Duration::from_secs(age),
+            crashes,
+            last_crash_age: Duration::from_secs(last_age),
+        }));
+
+        let mut suspects = RunningSuspects::default();
+        for (number, run) in (0_u8..).zip(&runs) {
+            suspects.runs.insert(WorkId::of_job(&[number], RequestId::from_u128(1)), *run);
+        }
+
+        Vec::from_iter(runs.iter().map(|run| suspects.judge(*run, now).blame))
+    }
+
     #[test]
-    fn the_first_crash_is_blamed_on_all_jobs_and_later_ones_on_the_job_that_has_seen_most() {
-        let blames_of = |counts: &[u32]| {
-            let mut running = RunningJobs::default();
-            counts.iter().chain([&9]).for_each(|crashes| running.add(*crashes));
-            running.remove(9);
+    fn a_crash_is_blamed_on_the_job_with_the_longest_streak_at_the_same_age() {
+        assert_eq!(blames_of(&[(5, 1, 5), (5, 1, 40), (1, 0, 0)]), [Blame::Own, Blame::None, Blame::None]);
+        assert_eq!(blames_of(&[(5, 2, 5), (6, 1, 5)]), [Blame::Own, Blame::None]);
+        assert_eq!(blames_of(&[(5, 1, 5), (6, 1, 5), (1, 0, 0)]), [Blame::Shared, Blame::Shared, Blame::None]);
+    }
 
-            Vec::from_iter(counts.iter().map(|crashes| running.blame_for(*crashes)))
-        };
+    #[test]
+    fn the_delay_of_jobs_that_keep_sharing_the_blame_grows_beyond_any_restart_of_the_worker() {
+        let age = Duration::from_millis(200);
+        let delays = [2, 3, 5, 100].map(|crashes| JobVerdict { blame: Blame::Shared, crashes, age }.delay().as_secs());
 
-        assert_eq!(blames_of(&[0, 0]), [Blame::Own, Blame::Own]);
-        assert_eq!(blames_of(&[0, 1, 1]), [Blame::None, Blame::Shared, Blame::Shared]);
-        assert_eq!(blames_of(&[1, 1, 2]), [Blame::None, Blame::None, Blame::Own]);
+        assert_eq!(delays, [2, 4, 16, 120]);
+    }
+
+    #[test]
+    fn an_earlier_crash_at_another_age_does_not_shield_a_new_job() {
+        assert_eq!(blames_of(&[(35, 1, 1), (5, 0, 0)]), [Blame::Own, Blame::Own]);
+        assert_eq!(blames_of(&[(35, 4, 1), (5, 1, 5)]), [Blame::None, Blame::Own]);
     }
 }

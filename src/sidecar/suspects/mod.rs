@@ -28,7 +28,7 @@ use crate::types::{BootClock, Clock, ErrorCode, NodeName, Time, run_catching_pan
 use counts::{CrashCounts, CrashReport, UnansweredAttempt};
 pub(super) use disconnects::COINCIDENCE_TIME;
 use disconnects::{BrokenRequest, RecentDisconnects};
-use jobs::RunningJobs;
+use jobs::RunningSuspects;
 pub(super) use jobs::{Blame, JobHold, JobTrial};
 pub(super) use policy::Work;
 use policy::{GROUP_INTERVAL, Isolation, RunningWork, WorkId, isolation_of};
@@ -74,7 +74,7 @@ struct CrashBroadcast {
 struct SuspectState {
     counts: CrashCounts,
     running: RunningWork,
-    running_jobs: RunningJobs,
+    running_jobs: RunningSuspects,
     disconnects: RecentDisconnects,
 }
 

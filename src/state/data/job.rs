@@ -99,6 +99,8 @@ pub(in crate::state) struct JobStatus {
     pub(in crate::state) delay_ms: u64,
     /// `None` until the job has finished.
     pub(in crate::state) outcome: Option<JobOutcome>,
+    /// Whether the delay is a hold, because the job keeps crashing its worker.
+    pub(in crate::state) is_held_back: bool,
 }
 
 /// A change of a partition's jobs.

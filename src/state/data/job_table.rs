@@ -40,6 +40,7 @@ pub(in crate::state) struct StoredJob {
     pub(in crate::state) job: Arc<KeyJob>,
     pub(in crate::state) failures: u32,
     pub(in crate::state) last_error: Option<String>,
+    is_held_back: bool,
     /// When the next attempt may start, or when the job has finished.
     pub(in crate::state) due_at: Time,
     pub(in crate::state) phase: JobPhase,
@@ -67,6 +68,7 @@ impl StoredJob {
             last_error: self.last_error.clone(),
             delay_ms: remaining_ms(self.due_at.since(now)),
             outcome: self.outcome().cloned(),
+            is_held_back: self.is_held_back,
         }
     }
 
@@ -118,8 +120,7 @@ pub(in crate::state) struct JobTable {
     bytes: u64,
     progress_bytes: u64,
     last_result_number: u64,
-    /// The jobs that this owner has held back because they crash its worker, with the cause.
-    held_back: BTreeMap<JobPlace, String>,
+    held_back: BTreeSet<JobPlace>,
     /// The keys that have a finished job.
     pub(in crate::state) results: DueIndex,
 }
@@ -177,7 +178,6 @@ impl JobTable {
                 let place = place_of(&job);
                 let stored = self.with_status(job, *status, encoded_at);
 
-                self.held_back.remove(&place);
                 self.update(&place, |_| Some(stored));
             }
             JobRow::Status { key, name, status } => {
@@ -190,24 +190,19 @@ impl JobTable {
 
                 self.update(&place, |_| Some(StoredJob { progress, progress_changes, ..stored }));
             }
-            JobRow::Removed { key, name } => {
-                let place = (key, name);
-
-                self.held_back.remove(&place);
-                self.update(&place, |_| None);
-            }
+            JobRow::Removed { key, name } => self.update(&(key, name), |_| None),
         }
     }
 
     fn with_status(&mut self, job: Arc<KeyJob>, status: JobStatus, encoded_at: Time) -> StoredJob {
-        let JobStatus { failures, last_error, delay_ms, outcome } = status;
+        let JobStatus { failures, last_error, delay_ms, outcome, is_held_back } = status;
         self.last_result_number += 1;
 
         let number = self.last_result_number;
         let phase = outcome.map_or(JobPhase::Waiting, |outcome| JobPhase::Finished { outcome, number });
         let due_at = encoded_at + Duration::from_millis(delay_ms);
 
-        StoredJob { job, failures, last_error, due_at, phase, progress: None, progress_changes: 0 }
+        StoredJob { job, failures, last_error, is_held_back, due_at, phase, progress: None, progress_changes: 0 }
     }
 
     /// Marks the operation's next job as running, if that is due.
@@ -242,19 +237,9 @@ impl JobTable {
         true
     }
 
-    pub(in crate::state) fn record_hold(&mut self, job: &KeyJob, cause: &str) {
-        let place = place_of(job);
-
-        if self.jobs.get(&place).is_some_and(|stored| stored.job.id == job.id) {
-            self.held_back.insert(place, cause.to_owned());
-        }
-    }
-
-    /// The jobs that have been held back and are not running, with the cause.
-    pub(in crate::state) fn held_back(&self) -> impl Iterator<Item = (&StoredJob, &str)> {
-        let jobs = self.held_back.iter().filter_map(|(place, cause)| Some((self.jobs.get(place)?, cause.as_str())));
-
-        jobs.filter(|(stored, _)| matches!(stored.phase, JobPhase::Waiting))
+    /// The jobs that wait because they keep crashing their worker.
+    pub(in crate::state) fn held_back(&self) -> impl Iterator<Item = &StoredJob> {
+        self.held_back.iter().filter_map(|place| self.jobs.get(place))
     }
 
     /// Interrupts all attempts and forgets their progress, because ownership has ended.
@@ -265,8 +250,6 @@ impl JobTable {
         for place in Vec::from_iter(local.map(|(place, _)| place.clone())) {
             self.interrupt(&place);
         }
-
-        self.held_back.clear();
     }
 
     fn interrupt(&mut self, place: &JobPlace) {
@@ -304,6 +287,10 @@ impl JobTable {
         self.bytes += stored.bytes();
         self.progress_bytes += stored.progress_bytes();
 
+        if stored.is_held_back && matches!(stored.phase, JobPhase::Waiting) {
+            self.held_back.insert(place_of(&stored.job));
+        }
+
         let jobs = self.operations.entry(Arc::clone(&stored.job.spec.operation)).or_default();
         match stored.phase {
             JobPhase::Waiting => _ = jobs.waiting.insert((stored.due_at, place_of(&stored.job))),
@@ -315,6 +302,10 @@ impl JobTable {
     fn remove_from_indexes(&mut self, stored: &StoredJob) {
         self.bytes -= stored.bytes();
         self.progress_bytes -= stored.progress_bytes();
+
+        if stored.is_held_back {
+            self.held_back.remove(&place_of(&stored.job));
+        }
 
         let operation = &stored.job.spec.operation;
         let Some(jobs) = self.operations.get_mut(operation) else { return };

@@ -207,8 +207,8 @@ pub(crate) enum JobErrorKind {
     /// The worker has crashed, perhaps because of another job. This does not count as an attempt either. The job
     /// waits for at least this long.
     Postponed(Duration),
-    /// The job keeps crashing the worker. The attempt has failed, and the next may not start for this long.
-    HeldBack(Duration),
+    /// The job keeps crashing the worker, and must wait. This is a failed attempt if it has run.
+    HeldBack { delay: Duration, has_run: bool },
 }
 
 /// Why an attempt at a job has failed. `?` converts any error to it. See [`NewJob`] for an example.

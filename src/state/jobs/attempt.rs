@@ -59,13 +59,10 @@ impl Attempt<'_> {
         }
 
         let ended = self.run_handler().await;
-        match &ended {
-            Err(JobError { kind: JobErrorKind::Failed(_), cause }) => self.record_failure(cause),
-            Err(JobError { kind: JobErrorKind::HeldBack(_), cause }) => {
-                self.record_failure(cause);
-                self.record_hold(cause);
-            }
-            _ => {}
+        if let Err(JobError { kind: JobErrorKind::Failed(_) | JobErrorKind::HeldBack { has_run: true, .. }, cause }) =
+            &ended
+        {
+            self.record_failure(cause);
         }
 
         // The work is done, so its outcome is stored even if the replicas stay behind.
@@ -120,12 +117,6 @@ impl Attempt<'_> {
             let error = format!("{cause:.1000}");
 
             tracing::warn!(key = ?job.key, job = ?job.name, attempt, error, suppressed, "an attempt at a job failed");
-        }
-    }
-
-    fn record_hold(&self, cause: &str) {
-        if let Ok(mut held) = self.executor.store.owned(&self.grant) {
-            held.data.jobs.record_hold(&self.started.job, cause);
         }
     }
 

@@ -129,9 +129,10 @@ impl JobOverview<'_> {
             Some(Stall { due_at: *due_at, description: format!("{} cannot start: {obstacle}", job.describe()) })
         });
 
-        let holds = table.held_back().map(|(stored, cause)| Stall {
-            due_at: stored.due_at,
-            description: format!("{} keeps failing: {cause}", stored.job.describe()),
+        let holds = table.held_back().map(|stored| {
+            let cause = stored.last_error.as_deref().unwrap_or_default();
+
+            Stall { due_at: stored.due_at, description: format!("{} keeps failing: {cause}", stored.job.describe()) }
         });
 
         stalls.chain(holds).min()

@@ -28,6 +28,8 @@ pub(super) fn next_status(
     let spec = &started.job.spec;
     let finished = |outcome| JobStatus { failures: started.failures, outcome: Some(outcome), ..JobStatus::default() };
 
+    let is_held_back = matches!(ended, Err(JobError { kind: JobErrorKind::HeldBack { .. }, .. }));
+
     let (cause, retry_after) = match ended {
         // A slice of a response would keep the whole receive buffer in memory.
         Ok(result) if spec.body.len() + result.len() <= max_bytes => {
@@ -38,10 +40,13 @@ pub(super) fn next_status(
             return Some(finished(Err(cause)));
         }
         Err(JobError { kind: JobErrorKind::NotStarted, .. }) => return None,
-        Err(JobError { kind: JobErrorKind::Postponed(delay), cause }) => {
-            return Some(postponed(started, &cause, delay.max(BACKOFF_MIN), rng));
+        Err(JobError {
+            kind: JobErrorKind::Postponed(delay) | JobErrorKind::HeldBack { delay, has_run: false },
+            cause,
+        }) => {
+            return Some(JobStatus { is_held_back, ..postponed(started, &cause, delay.max(BACKOFF_MIN), rng) });
         }
-        Err(JobError { kind: JobErrorKind::HeldBack(delay), cause }) => (format!("{cause:.300}"), Some(delay)),
+        Err(JobError { kind: JobErrorKind::HeldBack { delay, .. }, cause }) => (format!("{cause:.300}"), Some(delay)),
         Err(JobError { kind: JobErrorKind::Failed(retry_after), cause }) => (format!("{cause:.300}"), retry_after),
     };
 
@@ -59,13 +64,18 @@ pub(super) fn next_status(
     let delay_ms = remaining_ms(delay);
     let jitter_ms = rng.up_to(delay_ms.min(remaining_ms(BACKOFF_MAX)) / JITTER_DIVISOR);
 
-    Some(JobStatus { failures, last_error: Some(cause), delay_ms: delay_ms + jitter_ms, outcome: None })
+    Some(JobStatus { failures, last_error: Some(cause), delay_ms: delay_ms + jitter_ms, outcome: None, is_held_back })
 }
 
-/// The delay grows up to twofold, so that some of the jobs that have seen the same crashes miss the next.
+/// The delay grows up to twofold, so that jobs that have seen the same crashes do not start together again.
 fn postponed(started: &StartedJob, cause: &str, delay: Duration, rng: &RandomSource) -> JobStatus {
     let delay_ms = remaining_ms(delay);
     let last_error = Some(format!("{cause:.300}"));
 
-    JobStatus { failures: started.failures, last_error, delay_ms: delay_ms + rng.up_to(delay_ms), outcome: None }
+    JobStatus {
+        failures: started.failures,
+        last_error,
+        delay_ms: delay_ms + rng.up_to(delay_ms),
+        ..JobStatus::default()
+    }
 }

@@ -61,7 +61,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
     let identity = TimerIdentity::with_turn_id(RequestId::from_u128(1 << 127 | 7));
     let rejection = Err(Box::new(ServiceError::new("sold_out", "no")));
     let job_status = |status| vec![Row::Job(JobRow::Status { key: key(), name: "n".into(), status: Box::new(status) })];
-    let failed = JobStatus { failures: 2, last_error: Some("no".to_owned()), delay_ms: 1500, outcome: None };
+    let failed =
+        JobStatus { failures: 2, last_error: Some("no".to_owned()), delay_ms: 1500, outcome: None, is_held_back: true };
 
     vec![
         ("version", vec![Row::Version(version)]),

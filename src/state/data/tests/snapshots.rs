@@ -101,7 +101,8 @@ impl Owner {
     fn draw_job_status(&self) -> JobStatus {
         let outcome = self.rng.hits(0.5).then(|| Ok(self.rng.number().to_string().into()));
 
-        JobStatus { failures: self.rng.up_to(9) as u32, last_error: None, delay_ms: self.rng.up_to(1000), outcome }
+        let failures = self.rng.up_to(9) as u32;
+        JobStatus { failures, last_error: None, delay_ms: self.rng.up_to(1000), outcome, is_held_back: failures > 6 }
     }
 
     fn draw_partition(&self) -> PartitionId {

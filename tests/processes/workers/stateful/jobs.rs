@@ -185,7 +185,7 @@ async fn a_job_that_keeps_crashing_the_worker_costs_the_others_one_attempt() {
         until("the job runs", || !ring.recorded_ids("w1", key).is_empty()).await;
     }
 
-    ring.start_job("w1", "poison", json!({ "body": { "crash": "always" } })).await;
+    ring.start_job("w1", "poison", json!({ "body": { "crash": "always", "sleep": 1.5 } })).await;
     until("the worker has crashed four times", || ring.recorded_ids("w1", "poison").len() >= 4).await;
 
     std::fs::write(ring.folder_of("w1").join("go"), "").unwrap();
@@ -197,7 +197,7 @@ async fn a_job_that_keeps_crashing_the_worker_costs_the_others_one_attempt() {
 #[tokio::test]
 async fn a_job_that_keeps_crashing_the_worker_is_held_back_with_an_alert() {
     let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
-    ring.start_job("w1", "poison", json!({ "body": { "crash": "always" } })).await;
+    ring.start_job("w1", "poison", json!({ "body": { "crash": "always", "sleep": 1.5 } })).await;
 
     shows(ring.node("w1"), "/v1/state/poison", "times during this job, so it is held back").await;
     shows(ring.node("w1"), "/alerts", "the job 'job' of key 'poison' keeps failing: the worker failed").await;

@@ -78,6 +78,7 @@ class Handler(BaseHTTPRequestHandler):
             file.write(f"{job['key']} {job['id']}\n")
 
         if script.get("crash") == "always" or script.get("crash") and job["attempt"] == 1:
+            time.sleep(script.get("sleep", 0))
             os._exit(1)
 
         while "wait for" in script and not (CONTROL / script["wait for"]).exists():

@@ -186,7 +186,8 @@ fn every_example_says_its_command_and_is_listed_on_its_page() {
     let files = std::fs::read_dir(root.join("examples")).unwrap().map(|entry| entry.unwrap().path());
 
     // `tests/processes/workers`, `client_snippets` and `tests/ui` run the examples in these folders.
-    let files = files.filter(|path| !["workers", "clients", "auction"].iter().any(|name| path.ends_with(name)));
+    let folders = ["workers", "clients", "auction", "assistant"];
+    let files = files.filter(|path| !folders.iter().any(|name| path.ends_with(name)));
     let names: BTreeSet<String> = files.map(|path| path.file_stem().unwrap().to_str().unwrap().to_owned()).collect();
     let here = [
         "cache_http",

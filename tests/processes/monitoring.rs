@@ -285,18 +285,17 @@ async fn consumer_scrape(server: &NatsServer, folder: &Path) -> String {
     let client = async_nats::connect(server.url()).await.unwrap();
     client.request("$JS.API.STREAM.CREATE.S", config.to_string().into()).await.unwrap();
 
-    sidecar_scrape(server, folder, "--platform p --consume S", "consumer.py", "{partition=").await
+    sidecar_scrape(server, folder, "--platform p --consume S", "examples/workers/consumer.py", "{partition=").await
 }
 
-/// Starts a sidecar with an example worker, and returns its metrics once they contain `awaited`.
+/// Starts a sidecar with a Python worker, and returns its metrics once they contain `awaited`.
 #[cfg(target_os = "linux")]
-async fn sidecar_scrape(server: &NatsServer, folder: &Path, flags: &str, example: &str, awaited: &str) -> String {
+async fn sidecar_scrape(server: &NatsServer, folder: &Path, flags: &str, script: &str, awaited: &str) -> String {
     let worker = format!("http://127.0.0.1:{}", crate::common::ports::free_ports(1)[0]);
     let mut command = Command::new(PROGRAM);
     command.args("sidecar --http :0 --partitions 1".split(' ')).args(flags.split(' ')).current_dir(folder);
-    command
-        .args(["--nats", &server.url(), "--worker", &worker, "--", "python3"])
-        .arg(cli::root().join("examples/workers").join(example));
+    command.env("CONTROL", folder);
+    command.args(["--nats", &server.url(), "--worker", &worker, "--", "python3"]).arg(cli::root().join(script));
 
     let sidecar = NodeProcess::spawn_command("sidecar", command);
     eventually(LIMIT, "the sidecar owns its partition", || async {
@@ -317,8 +316,10 @@ async fn a_node_exports_exactly_the_documented_metrics() {
     node.wait_ready(LIMIT).await;
     let text = Http::new().get(&node.url("/metrics").await).await.unwrap().text();
     let text = text + &consumer_scrape(&server, folder.path()).await;
+
+    let with_jobs = "tests/processes/workers/stateful/scripted.py";
     let text =
-        text + &sidecar_scrape(&server, folder.path(), "--platform t --state", "stateful.py", "_state_keys").await;
+        text + &sidecar_scrape(&server, folder.path(), "--platform t --state", with_jobs, "_jobs_running{").await;
 
     // Summarise each metric family by its type and its first sample's name and labels.
     let family = |part: &str| {

@@ -135,7 +135,7 @@ async fn hanging_timers_and_sends_together_leave_a_quarter_of_the_worker_to_call
         assert_eq!(ring.respond("w1", &format!("sleeper-{number}"), &response.to_string()).await.status, 200);
     }
 
-    ring.billing.wait_for_line("alerts", "of the 6 running timers and sends").await;
+    ring.billing.wait_for_line("alerts", "of the 6 running background turns").await;
     assert_eq!(ring.add("w1", "bob", 5).await, 5);
 
     let skipped = ring.billing.run("state skip slow-0 --all-sends --timeout 1s", 13).await;

@@ -36,14 +36,14 @@ const EXPORT_IS_EXACT: &str = "an export has each send once";
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
 const CAUGHT: [(Guard, u64, &str); 8] = [
-    (Guard::SendsInOrder, 9, EXACTLY_ONCE),
+    (Guard::SendsInOrder, 39, EXACTLY_ONCE),
     (Guard::SendAfterSync, 1, EXACTLY_ONCE),
     (Guard::SendMarks, 0, EXACTLY_ONCE),
-    (Guard::AckAfterSync, 14, EXACTLY_ONCE),
+    (Guard::AckAfterSync, 29, EXACTLY_ONCE),
     (Guard::ExportHolds, 1, EXPORT_FINISHES),
     (Guard::ImportPauses, 1, EXACTLY_ONCE),
     (Guard::ImportOnce, 0, EXACTLY_ONCE),
-    (Guard::ExportConfirms, 144, EXPORT_IS_EXACT),
+    (Guard::ExportConfirms, 253, EXPORT_IS_EXACT),
 ];
 
 /// The same for the seeds of `isolation`.

@@ -33,7 +33,7 @@ pub(in crate::sidecar) enum Blame {
     Own,
 }
 
-/// What a crash means for one job.
+/// The blame and the crash count of one job after a crash.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::sidecar) struct JobVerdict {
     pub(in crate::sidecar) blame: Blame,

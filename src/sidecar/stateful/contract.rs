@@ -134,7 +134,7 @@ pub(super) fn encode_job(job: &JobAttempt) -> Result<(String, Bytes), serde_json
 
 fn push_jobs(json: &mut Vec<u8>, jobs: &BTreeMap<String, PendingJob>) -> Result<(), serde_json::Error> {
     #[derive(Serialize)]
-    struct Entry<'a> {
+    struct JobEntry<'a> {
         operation: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         progress: Option<&'a RawValue>,
@@ -143,7 +143,7 @@ fn push_jobs(json: &mut Vec<u8>, jobs: &BTreeMap<String, PendingJob>) -> Result<
     let mut entries = BTreeMap::new();
     for (name, job) in jobs {
         let progress = job.progress().map(serde_json::from_str).transpose()?;
-        entries.insert(name, Entry { operation: job.operation(), progress });
+        entries.insert(name, JobEntry { operation: job.operation(), progress });
     }
 
     push_field(json, "jobs", &entries)

@@ -17,7 +17,7 @@ const STRAY_MAX_BYTES: usize = 200;
 
 /// A report of progress.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Progress<'a> {
+pub(super) enum ProgressReport<'a> {
     Json(&'a str),
     /// With its size in bytes.
     TooLarge(usize),
@@ -104,7 +104,7 @@ impl JobDecoder {
     ///
     /// # Errors
     /// Why the response is invalid.
-    pub(super) fn push(&mut self, mut bytes: &[u8], report: &mut impl FnMut(Progress<'_>)) -> Result<(), String> {
+    pub(super) fn push(&mut self, mut bytes: &[u8], report: &mut impl FnMut(ProgressReport<'_>)) -> Result<(), String> {
         loop {
             if self.object_bytes == 0 {
                 bytes = self.skip_to_object(bytes)?;
@@ -156,13 +156,13 @@ impl JobDecoder {
         format!(r#"'{}' is not a JSON object such as {{"result": 1}}"#, text.replace(char::is_control, " "))
     }
 
-    fn finish_object(&mut self, report: &mut impl FnMut(Progress<'_>)) -> Result<(), String> {
+    fn finish_object(&mut self, report: &mut impl FnMut(ProgressReport<'_>)) -> Result<(), String> {
         let object = std::mem::take(&mut self.object);
         let object_bytes = std::mem::take(&mut self.object_bytes);
 
         match self.last {
             LastObject::Result(_) => return Err("another object follows the result".to_owned()),
-            LastObject::TooLarge(bytes) => report(Progress::TooLarge(bytes)),
+            LastObject::TooLarge(bytes) => report(ProgressReport::TooLarge(bytes)),
             LastObject::None | LastObject::Progress | LastObject::Empty | LastObject::NullResult => {}
         }
 
@@ -175,7 +175,7 @@ impl JobDecoder {
         let [progress, result] = [fields.progress, fields.result].map(|json| json.filter(|json| *json != "null"));
 
         if let Some(progress) = progress {
-            report(Progress::Json(progress));
+            report(ProgressReport::Json(progress));
         }
 
         self.last = match (progress, result) {
@@ -189,14 +189,14 @@ impl JobDecoder {
     }
 
     /// Handles an object of which only the `start` was kept.
-    fn skip_object(&mut self, start: &[u8], object_bytes: usize, report: &mut impl FnMut(Progress<'_>)) {
+    fn skip_object(&mut self, start: &[u8], object_bytes: usize, report: &mut impl FnMut(ProgressReport<'_>)) {
         const FIELD: &[u8] = br#""result""#;
 
         if start.windows(FIELD.len()).any(|window| window == FIELD) {
             self.last = LastObject::TooLarge(object_bytes);
         } else {
             self.last = LastObject::Progress;
-            report(Progress::TooLarge(object_bytes));
+            report(ProgressReport::TooLarge(object_bytes));
         }
     }
 
@@ -240,9 +240,9 @@ mod tests {
     fn decode(body: &[u8], chunk_bytes: usize) -> (Vec<String>, Result<Bytes, MissingResult>) {
         let mut decoder = JobDecoder::default();
         let mut reports = Vec::new();
-        let mut report = |progress: Progress<'_>| match progress {
-            Progress::Json(json) => reports.push(json.to_owned()),
-            Progress::TooLarge(_) => reports.push("skipped".to_owned()),
+        let mut report = |progress: ProgressReport<'_>| match progress {
+            ProgressReport::Json(json) => reports.push(json.to_owned()),
+            ProgressReport::TooLarge(_) => reports.push("skipped".to_owned()),
         };
 
         let pushed = body.chunks(chunk_bytes).try_for_each(|chunk| decoder.push(chunk, &mut report));

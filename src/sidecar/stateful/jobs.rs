@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::contract::{encode_job, parse_job_limits};
 use super::job_occupation::JobOccupation;
-use super::job_response::{JobDecoder, MissingResult, Progress};
+use super::job_response::{JobDecoder, MissingResult, ProgressReport};
 use crate::host::container::descriptor_limit;
 use crate::sidecar::contract::{WorkerUrl, is_close_delimited};
 use crate::sidecar::instance::WorkerInstance;
@@ -92,7 +92,9 @@ impl JobClient {
         };
 
         let mut offered = self.offered();
-        if let Some(warning) = warning.as_ref().filter(|_| warning != offered.warning) {
+        if warning != offered.warning
+            && let Some(warning) = &warning
+        {
             tracing::warn!("{warning}");
         }
 
@@ -249,9 +251,9 @@ async fn read_response(
 
     let invalid =
         |reason: String| ExchangeError { reason: describe_invalid(&reason), kind: ExchangeErrorKind::BadResponse };
-    let mut report = |progress: Progress<'_>| match progress {
-        Progress::Json(json) => job.set_progress_json(json),
-        Progress::TooLarge(bytes) => job.skip_progress(bytes),
+    let mut report = |progress: ProgressReport<'_>| match progress {
+        ProgressReport::Json(json) => job.set_progress_json(json),
+        ProgressReport::TooLarge(bytes) => job.skip_progress(bytes),
     };
 
     while error_body.len() < ERROR_BODY_MAX_BYTES

@@ -184,7 +184,7 @@ impl JobTable {
                 let place = (key, name);
                 let Some(old) = self.jobs.get(&place) else { return };
 
-                let progress = old.progress.clone().filter(|_| status.outcome.is_some());
+                let progress = if status.outcome.is_some() { old.progress.clone() } else { None };
                 let progress_changes = old.progress_changes;
                 let stored = self.with_status(Arc::clone(&old.job), *status, encoded_at);
 
@@ -226,8 +226,11 @@ impl JobTable {
 
     /// Returns false if the attempt has ended.
     pub(in crate::state) fn set_progress(&mut self, started: &StartedJob, progress: Option<Arc<str>>) -> bool {
-        let is_running = !started.interrupted.is_cancelled();
-        let Some(stored) = self.jobs.get_mut(&place_of(&started.job)).filter(|_| is_running) else { return false };
+        if started.interrupted.is_cancelled() {
+            return false;
+        }
+
+        let Some(stored) = self.jobs.get_mut(&place_of(&started.job)) else { return false };
 
         self.progress_bytes -= stored.progress_bytes();
         stored.progress = progress;

@@ -1,6 +1,6 @@
 //! One attempt at a job: waits until its turn is durable, runs the handler, shows its progress, and commits its end.
 //!
-//! An attempt holds no key, and is no request of the ring, so a handoff does not wait for it. Start at `Attempt::run`.
+//! An attempt holds no key, and is no request of the ring, so a handoff does not wait for it. Start at `AttemptTask::run`.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -30,7 +30,7 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// An outcome waits for lagging replicas like a call that has this much time.
 const OUTCOME_PATIENCE: Duration = Duration::from_secs(20);
 
-pub(super) struct Attempt<'a> {
+pub(super) struct AttemptTask<'a> {
     pub(super) executor: &'a TurnExecutor,
     pub(super) warnings: &'a Throttle,
     pub(super) grant: Grant,
@@ -39,7 +39,7 @@ pub(super) struct Attempt<'a> {
     pub(super) version: Version,
 }
 
-impl Attempt<'_> {
+impl AttemptTask<'_> {
     /// Ends early if the job is cancelled or replaced, or its partition moves. That drops the handler's future.
     pub(super) async fn run(&self) {
         if guard::holds(Guard::OutcomeOfCurrentAttempt) {
@@ -142,7 +142,7 @@ impl Attempt<'_> {
 }
 
 /// However the attempt ends, its job must not stay marked as running.
-impl Drop for Attempt<'_> {
+impl Drop for AttemptTask<'_> {
     fn drop(&mut self) {
         if !self.started.interrupted.is_cancelled()
             && let Ok(mut held) = self.executor.store.owned(&self.grant)

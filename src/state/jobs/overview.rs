@@ -38,7 +38,9 @@ pub(super) fn find_obstacle(held: &HeldPartition, quota_bytes: u64) -> Option<St
     // Outcomes are stored whatever the quota, so this is what bounds them.
     let usage = usage_with_progress(data);
     if usage.total_bytes() > quota_bytes {
-        let (partition, remedy) = (grant.partition, usage.remedy());
+        let partition = grant.partition;
+        let remedy = usage.remedy();
+
         return Some(format!(
             "partition {partition} is full, because it uses {}; {remedy}",
             usage.describe(quota_bytes)

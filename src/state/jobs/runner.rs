@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::attempt::Attempt;
+use super::attempt::AttemptTask;
 use super::overview::{find_obstacle, usage_with_progress};
 use crate::node::Ring;
 use crate::state::handler::JobLimits;
@@ -78,7 +78,11 @@ impl JobRunner {
         let mut heads = self.queue_heads();
         heads.first()?;
 
-        let Some(ring) = executor.ring().filter(|_| executor.handler.takes_jobs()) else { return Some(RECHECK_DELAY) };
+        if !executor.handler.takes_jobs() {
+            return Some(RECHECK_DELAY);
+        }
+
+        let Some(ring) = executor.ring() else { return Some(RECHECK_DELAY) };
         let limits = executor.handler.job_limits();
         let mut recheck = None;
         let mut started = 0;
@@ -159,7 +163,7 @@ impl JobRunner {
         ring.spawn_background("job", async move {
             let JobRunner { service, warnings, .. } = &*slot.runner;
 
-            Attempt { executor: &service.executor, warnings, grant, started, version }.run().await;
+            AttemptTask { executor: &service.executor, warnings, grant, started, version }.run().await;
             drop(slot);
         });
 

@@ -1,6 +1,7 @@
 //! One attempt at a job: waits until its turn is durable, runs the handler, shows its progress, and commits its end.
 //!
-//! An attempt holds no key, and is no request of the ring, so a handoff does not wait for it. Start at `AttemptTask::run`.
+//! An attempt holds no key, and is no request of the ring, so a handoff does not wait for it. Start at
+//! `AttemptTask::run`.
 
 use std::convert::Infallible;
 use std::future::pending;

@@ -123,7 +123,7 @@ pub(crate) use self::{
     data::timers::{NAMED_TIMERS_MAX, check_timer_name},
     full_reply::{FULL_REPLIES, FullReply, with_headers},
     handler::{JobLimits, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
-    jobs::api::JobErrorKind,
+    jobs::api::{JobCrash, JobErrorKind},
     operation::InternalOperation,
     service::{STATE_KIND, StateService},
     stats::StateStats,

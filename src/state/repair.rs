@@ -58,6 +58,9 @@ impl TurnExecutor {
 
             let mut held = self.store.slot(grant.partition).lock();
             DueKind::ALL.into_iter().for_each(|kind| held.data.due(kind).retry_now(&key, self.store.clock.now()));
+
+            held.data.jobs.end_holds(&key, self.store.clock.now());
+            self.store.has_jobs.notify_one();
         }
 
         Ok(finished)

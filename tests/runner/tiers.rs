@@ -90,6 +90,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::contract::a_stream_that_could_",
     "processes::workers::stateful::jobs::a_job_that_keeps_",
     "processes::workers::stateful::jobs::a_running_job_does_not_",
+    "processes::workers::stateful::jobs::a_timer_that_keeps_",
     "processes::workers::stateful::stream_controls::",
     "processes::workers::stateful::streams::",
     "processes::workers::stateful::supervision::",

@@ -28,7 +28,7 @@ use crate::sidecar::pool::{
     ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse, WorkerConnection, incomplete_response,
 };
 use crate::sidecar::response::{check_uncompressed, failure_of};
-use crate::sidecar::suspects::{Blame, COINCIDENCE_TIME, JobHold, JobTrial};
+use crate::sidecar::suspects::{COINCIDENCE_TIME, JobTrial, JobVerdict};
 use crate::state::{JobAttempt, JobError, JobErrorKind, JobLimits};
 
 /// If the worker's listen queue is full, only this many jobs compete with calls for a place in it.
@@ -118,7 +118,9 @@ impl JobClient {
             return Err(self.not_started());
         }
 
-        let trial = link.suspects.admit_job(job.key(), job.id(), Arc::clone(&instance)).map_err(held_error)?;
+        let trial = link.suspects.admit_job(job.key(), job.id(), Arc::clone(&instance));
+        let trial = trial.map_err(|verdict| crash_error(&verdict, "it waits for its next attempt"))?;
+
         let running = self.occupation.start();
         let mut decoder = JobDecoder::default();
 
@@ -168,19 +170,8 @@ impl JobClient {
             return error;
         }
 
-        trial.record_crash(verdict);
-        let delay = verdict.delay();
-        let reason = instance.failure().unwrap_or(&error.cause);
-
-        let (cause, kind) = match verdict.blame {
-            Blame::Own if delay.is_zero() => ("the worker failed".to_owned(), JobErrorKind::Failed(None)),
-            Blame::Own => (describe_hold(verdict.crashes), JobErrorKind::HeldBack { delay, has_run: true }),
-            Blame::Shared | Blame::None => {
-                ("the worker failed, perhaps because of another job".to_owned(), JobErrorKind::Postponed(delay))
-            }
-        };
-
-        JobError { cause: format!("{cause}: {reason}"), kind }
+        trial.record_crash();
+        crash_error(&verdict, instance.failure().unwrap_or(&error.cause))
     }
 
     /// No job starts until the next successful health check.
@@ -287,12 +278,13 @@ fn decoded_result(decoder: JobDecoder, response: &Response<Bytes>) -> Result<Byt
     })
 }
 
-fn describe_hold(crashes: u32) -> String {
-    format!("the worker failed {crashes} times during this job, so it is held back")
-}
+fn crash_error(verdict: &JobVerdict, reason: &str) -> JobError {
+    let cause = match verdict.crashes {
+        1 => format!("the worker failed while this job was running: {reason}"),
+        crashes => format!("the worker failed {crashes} times while this job was running: {reason}"),
+    };
 
-fn held_error(JobHold { crashes, held_for }: JobHold) -> JobError {
-    JobError { cause: describe_hold(crashes), kind: JobErrorKind::HeldBack { delay: held_for, has_run: false } }
+    JobError { cause, kind: JobErrorKind::WorkerCrashed(verdict.crash) }
 }
 
 fn describe_invalid(reason: &str) -> String {

@@ -12,6 +12,8 @@ use crate::types::Time;
 
 /// Work can disappear without another attempt, so a count is forgotten this long after its last change.
 const RETENTION: Duration = Duration::from_secs(600);
+/// A job waits for up to twice its hold, and its count must outlast that.
+const RETENTION_PER_HOLD: u32 = 3;
 const SUSPECTS_MAX: usize = 100_000;
 /// Keeps a message under 16 KiB.
 const REPORTS_PER_MESSAGE: usize = 100;
@@ -23,9 +25,6 @@ pub(super) struct CrashReport {
     /// Zero once the worker has survived it.
     pub(super) crashes: u32,
     pub(super) held_ms: u32,
-    /// For a job, how long it had run at its last crash.
-    #[serde(default)]
-    pub(super) age_ms: u32,
     /// Earlier releases set this if the work has only broken its own connection, which is no crash.
     fails_alone: bool,
 }
@@ -33,9 +32,8 @@ pub(super) struct CrashReport {
 #[derive(Default, Clone, Copy)]
 struct Suspicion {
     crashes: u32,
-    changed_at: Time,
     held_until: Time,
-    age_ms: u32,
+    expires_at: Time,
 }
 
 /// An attempt that got no response.
@@ -58,10 +56,10 @@ pub(super) struct CrashCounts {
 
 impl CrashCounts {
     pub(super) fn report_of(&self, work: WorkId, now: Time) -> CrashReport {
-        let current = self.suspicions.get(&work).filter(|suspicion| now.since(suspicion.changed_at) < RETENTION);
-        let Suspicion { crashes, held_until, age_ms, .. } = current.copied().unwrap_or_default();
+        let current = self.suspicions.get(&work).filter(|suspicion| now < suspicion.expires_at);
+        let Suspicion { crashes, held_until, .. } = current.copied().unwrap_or_default();
 
-        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32, age_ms, fails_alone: false }
+        CrashReport { work, crashes, held_ms: held_until.since(now).as_millis() as u32, fails_alone: false }
     }
 
     pub(super) fn record_survival(&mut self, work: WorkId) {
@@ -94,10 +92,10 @@ impl CrashCounts {
         self.unreported.insert(work);
     }
 
-    pub(super) fn record_job_crash(&mut self, work: WorkId, crashes: u32, age: Duration, hold: Duration, now: Time) {
-        let [age_ms, held_ms] = [age, hold].map(|duration| duration.as_millis() as u32);
+    pub(super) fn record_job_crash(&mut self, work: WorkId, crashes: u32, hold: Duration, now: Time) {
+        let held_ms = hold.as_millis() as u32;
 
-        self.adopt(CrashReport { work, crashes, held_ms, age_ms, fails_alone: false }, now);
+        self.adopt(CrashReport { work, crashes, held_ms, fails_alone: false }, now);
         self.unreported.insert(work);
     }
 
@@ -141,7 +139,7 @@ impl CrashCounts {
 
     /// A key has one owner at a time, so the latest report is the right one.
     pub(super) fn adopt(&mut self, report: CrashReport, now: Time) {
-        let CrashReport { work, crashes, held_ms, age_ms, fails_alone } = report;
+        let CrashReport { work, crashes, held_ms, fails_alone } = report;
 
         if crashes == 0 || fails_alone {
             self.unanswered.remove(&work);
@@ -157,8 +155,10 @@ impl CrashCounts {
             self.suspicions.clear();
         }
 
-        let held_until = now + Duration::from_millis(held_ms.into());
-        self.suspicions.insert(work, Suspicion { crashes, changed_at: now, held_until, age_ms });
+        let hold = Duration::from_millis(held_ms.into());
+        let expires_at = now + RETENTION.max(hold * RETENTION_PER_HOLD);
+
+        self.suspicions.insert(work, Suspicion { crashes, held_until: now + hold, expires_at });
     }
 
     pub(super) fn has_reports(&self) -> bool {
@@ -241,6 +241,15 @@ mod tests {
 
         counts.record_survival(work);
         assert_eq!(counts.take_reports(at(601))[0].crashes, 0);
+    }
+
+    #[test]
+    fn the_count_of_a_job_outlasts_its_longest_delay() {
+        let work = WorkId::of_job(b"key", RequestId::from_u128(1));
+        let mut counts = CrashCounts::default();
+
+        counts.record_job_crash(work, 9, Duration::from_secs(1800), at(0));
+        assert_eq!(counts.report_of(work, at(3600)).crashes, 9);
     }
 
     #[test]

@@ -1,156 +1,70 @@
-//! Finds the job that crashes a worker, so that it does not use up the attempts of the jobs that run beside it.
+//! Keeps a job that crashes a worker from using up the attempts of the jobs that run beside it.
 //!
-//! Jobs are too long to run alone. But the guilty one crashes the worker at about the same *age* in each attempt,
-//! whereas the others do so only by chance, and random delays end that. Start at `CrashSuspects::admit_job`.
+//! Jobs are too long to run alone, so the cause of a crash is usually unknown. Each interrupted job therefore waits for
+//! longer after every crash. The guilty one sees all of its crashes, and soon waits long enough for the others to
+//! finish. Start at `CrashSuspects::admit_job`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::counts::CrashReport;
-use super::policy::{WorkId, hold_after};
+use super::policy::{CRASHES_TO_HOLD, WorkId};
 use super::{CrashSuspects, SuspectState};
 use crate::sidecar::instance::WorkerInstance;
-use crate::types::{Backoff, BootClock, Clock, RequestId, Time};
+use crate::state::JobCrash;
+use crate::types::{BootClock, Clock, RequestId};
 
-/// Two ages are about the same if neither exceeds twice the other by more than this.
-const AGE_TOLERANCE: Duration = Duration::from_millis(500);
-/// The attempts that break within this time have seen the same crash.
-const CRASH_DURATION: Duration = Duration::from_millis(250);
-/// Jobs that share the blame wait for at least this multiple of their age, so that their next ages differ.
-const DELAY_PER_AGE: u32 = 3;
-const SHARED_DELAY_MIN: Duration = Duration::from_secs(1);
-const SHARED_DELAY_MAX: Duration = Duration::from_secs(120);
+const DELAY_MIN: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(30 * 60);
+/// Few crashes then suffice for a gap in which a long job can finish.
+const DELAY_FACTOR: u32 = 3;
+/// From this crash in a row, each is a failed attempt. Guilty jobs would otherwise accumulate in a busy ring.
+const CRASHES_TO_FAIL: u32 = 10;
 
-/// A job's share in a crash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::sidecar) enum Blame {
-    /// Another running job has a longer streak.
-    None,
-    /// Another running job has as long a streak.
-    Shared,
-    /// It has the longest streak, or no running job has one.
-    Own,
+/// The consequences of a job's crash with this number.
+fn judge(crashes: u32, was_alone: bool) -> JobCrash {
+    let factor = DELAY_FACTOR.saturating_pow(crashes.saturating_sub(1));
+
+    JobCrash {
+        delay: DELAY_MIN.saturating_mul(factor).min(DELAY_MAX),
+        is_held_back: crashes >= CRASHES_TO_HOLD,
+        is_failed_attempt: was_alone || crashes >= CRASHES_TO_FAIL,
+    }
 }
 
-/// The blame and the crash count of one job after a crash.
-#[derive(Debug, Clone, Copy)]
+/// A job's number of crashes in a row, and their consequences.
 pub(in crate::sidecar) struct JobVerdict {
-    pub(in crate::sidecar) blame: Blame,
-    /// Its crashes in a row at about the same age, including this one.
     pub(in crate::sidecar) crashes: u32,
-    age: Duration,
-}
-
-impl JobVerdict {
-    /// The least time until the job runs again. With `Blame::Own`, this is its hold.
-    pub(in crate::sidecar) fn delay(&self) -> Duration {
-        match self.blame {
-            Blame::None => Duration::ZERO,
-            Blame::Shared => {
-                // Jobs whose delays all end while the worker restarts would start together again.
-                let backoff = Backoff::new(SHARED_DELAY_MIN, SHARED_DELAY_MAX).delay_after(self.crashes - 1);
-                (self.age * DELAY_PER_AGE).clamp(backoff, SHARED_DELAY_MAX)
-            }
-            Blame::Own => hold_after(self.crashes, self.age),
-        }
-    }
-}
-
-/// A held job's count of crashes, and the rest of its hold.
-pub(in crate::sidecar) struct JobHold {
-    pub(in crate::sidecar) crashes: u32,
-    pub(in crate::sidecar) held_for: Duration,
-}
-
-/// A running attempt, with the job's earlier crashes.
-#[derive(Clone, Copy)]
-struct JobRun {
-    sent_at: Time,
-    crashes: u32,
-    last_crash_age: Duration,
-}
-
-impl JobRun {
-    /// The earlier crashes that one at this time repeats.
-    fn streak_at(self, now: Time) -> u32 {
-        let age = now.since(self.sent_at);
-        let is_same_age = age.max(self.last_crash_age) <= age.min(self.last_crash_age) * 2 + AGE_TOLERANCE;
-
-        if is_same_age { self.crashes } else { 0 }
-    }
-}
-
-/// The running jobs at the moment of a crash.
-#[derive(Clone, Copy)]
-struct CrashSummary {
-    at: Time,
-    longest_streak: u32,
-    jobs_with_longest_streak: usize,
-}
-
-/// The running jobs that have seen a crash.
-#[derive(Default)]
-pub(super) struct RunningSuspects {
-    runs: BTreeMap<WorkId, JobRun>,
-    /// Lets all jobs be judged by the same moment, and in one pass.
-    last_crash: Option<CrashSummary>,
-}
-
-impl RunningSuspects {
-    fn judge(&mut self, run: JobRun, now: Time) -> JobVerdict {
-        let is_same_crash = |crash: &CrashSummary| now.since(crash.at) < CRASH_DURATION && run.sent_at <= crash.at;
-        let crash = self.last_crash.filter(is_same_crash).unwrap_or_else(|| self.summarise(now));
-        self.last_crash = Some(crash);
-
-        let streak = run.streak_at(crash.at);
-        let age = crash.at.since(run.sent_at);
-
-        match crash {
-            _ if streak < crash.longest_streak => JobVerdict { blame: Blame::None, crashes: 1, age },
-            CrashSummary { longest_streak: 1.., jobs_with_longest_streak: 2.., .. } => {
-                JobVerdict { blame: Blame::Shared, crashes: streak.saturating_add(1), age }
-            }
-            _ => JobVerdict { blame: Blame::Own, crashes: streak.saturating_add(1), age },
-        }
-    }
-
-    fn summarise(&self, at: Time) -> CrashSummary {
-        let streaks = || self.runs.values().map(|run| run.streak_at(at));
-
-        let longest_streak = streaks().max().unwrap_or(0);
-        let jobs_with_longest_streak = streaks().filter(|streak| *streak == longest_streak).count();
-
-        CrashSummary { at, longest_streak, jobs_with_longest_streak }
-    }
+    pub(in crate::sidecar) crash: JobCrash,
 }
 
 impl CrashSuspects {
     /// Counts the job as running on the instance.
     ///
     /// # Errors
-    /// The job is held.
+    /// The job is held, and has reached this node before its delay had passed.
     pub(in crate::sidecar) fn admit_job(
         &self,
         key: &str,
         id: RequestId,
         instance: Arc<WorkerInstance>,
-    ) -> Result<JobTrial<'_>, JobHold> {
+    ) -> Result<JobTrial<'_>, JobVerdict> {
         let work = WorkId::of_job(key.as_bytes(), id);
-        let sent_at = BootClock.now();
 
         let mut state = self.state();
-        let CrashReport { crashes, held_ms, age_ms, .. } = state.counts.report_of(work, sent_at);
+        let CrashReport { crashes, held_ms, .. } = state.counts.report_of(work, BootClock.now());
+
         if held_ms > 0 {
-            return Err(JobHold { crashes, held_for: Duration::from_millis(held_ms.into()) });
+            let delay = Duration::from_millis(held_ms.into());
+            let crash = JobCrash { delay, is_held_back: true, is_failed_attempt: false };
+
+            return Err(JobVerdict { crashes, crash });
         }
 
-        let run = JobRun { sent_at, crashes, last_crash_age: Duration::from_millis(age_ms.into()) };
-        if crashes > 0 {
-            state.running_jobs.runs.insert(work, run);
-        }
+        state.running_jobs += 1;
 
-        Ok(JobTrial { suspects: self, work, run, instance, is_judged: false })
+        let earlier_interruptions = state.interruptions;
+        Ok(JobTrial { suspects: self, work, crashes, earlier_interruptions, instance, is_judged: false })
     }
 }
 
@@ -158,16 +72,24 @@ impl CrashSuspects {
 pub(in crate::sidecar) struct JobTrial<'a> {
     suspects: &'a CrashSuspects,
     work: WorkId,
-    run: JobRun,
+    /// Before this attempt.
+    crashes: u32,
+    earlier_interruptions: u64,
     instance: Arc<WorkerInstance>,
     is_judged: bool,
 }
 
 impl JobTrial<'_> {
-    /// Supposes that the worker has just crashed. Call this as soon as the attempt has broken, while the other jobs
-    /// still count as running.
+    /// Supposes that the worker has just crashed. Call this as soon as the attempt has broken, before new work starts.
     pub(in crate::sidecar) fn judge(&self) -> JobVerdict {
-        self.suspects.state().running_jobs.judge(self.run, BootClock.now())
+        let state = self.suspects.state();
+
+        // Other work that the crash has interrupted either still counts as running, or has already been counted.
+        let was_alone =
+            state.running_jobs == 1 && state.running.is_empty() && state.interruptions == self.earlier_interruptions;
+        let crashes = self.crashes.saturating_add(1);
+
+        JobVerdict { crashes, crash: judge(crashes, was_alone) }
     }
 
     pub(in crate::sidecar) fn record_survival(mut self) {
@@ -175,15 +97,18 @@ impl JobTrial<'_> {
         self.suspects.update(|state| state.counts.record_survival(self.work));
     }
 
-    pub(in crate::sidecar) fn record_crash(mut self, verdict: JobVerdict) {
+    pub(in crate::sidecar) fn record_crash(mut self) {
         self.is_judged = true;
-        self.suspects.update(|state| self.record_in(state, verdict));
+        self.suspects.update(|state| self.record_crash_in(state));
     }
 
-    fn record_in(&self, state: &mut SuspectState, verdict: JobVerdict) {
-        let hold = if verdict.blame == Blame::Own { verdict.delay() } else { Duration::ZERO };
+    fn record_crash_in(&self, state: &mut SuspectState) {
+        let crashes = self.crashes.saturating_add(1);
+        let crash = judge(crashes, false);
+        let hold = if crash.is_held_back { crash.delay } else { Duration::ZERO };
 
-        state.counts.record_job_crash(self.work, verdict.crashes, verdict.age, hold, BootClock.now());
+        state.interruptions += 1;
+        state.counts.record_job_crash(self.work, crashes, hold, BootClock.now());
     }
 }
 
@@ -194,54 +119,56 @@ impl Drop for JobTrial<'_> {
 
         self.suspects.update(|state| {
             if !self.is_judged && is_worker_failing {
-                let verdict = state.running_jobs.judge(self.run, BootClock.now());
-                self.record_in(state, verdict);
+                self.record_crash_in(state);
             }
 
-            state.running_jobs.runs.remove(&self.work);
+            state.running_jobs -= 1;
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::{Evidence, Work};
     use super::*;
 
-    /// Each job is given as its age now, its earlier crashes, and its age at the last of them, in seconds.
-    fn blames_of(jobs: &[(u64, u32, u64)]) -> Vec<Blame> {
-        let now = Time::ZERO + Duration::from_secs(1000);
-        let runs = Vec::from_iter(jobs.iter().map(|&(age, crashes, last_age)| JobRun {
-            sent_at: now - Duration::from_secs(age),
-            crashes,
-            last_crash_age: Duration::from_secs(last_age),
-        }));
-
-        let mut suspects = RunningSuspects::default();
-        for (number, run) in (0_u8..).zip(&runs) {
-            suspects.runs.insert(WorkId::of_job(&[number], RequestId::from_u128(1)), *run);
-        }
-
-        Vec::from_iter(runs.iter().map(|run| suspects.judge(*run, now).blame))
+    fn start<'a>(suspects: &'a CrashSuspects, key: &str) -> JobTrial<'a> {
+        suspects.admit_job(key, RequestId::from_u128(1), Arc::default()).ok().unwrap()
     }
 
     #[test]
-    fn a_crash_is_blamed_on_the_job_with_the_longest_streak_at_the_same_age() {
-        assert_eq!(blames_of(&[(5, 1, 5), (5, 1, 40), (1, 0, 0)]), [Blame::Own, Blame::None, Blame::None]);
-        assert_eq!(blames_of(&[(5, 2, 5), (6, 1, 5)]), [Blame::Own, Blame::None]);
-        assert_eq!(blames_of(&[(5, 1, 5), (6, 1, 5), (1, 0, 0)]), [Blame::Shared, Blame::Shared, Blame::None]);
+    fn delays_triple_and_only_the_tenth_shared_crash_is_a_failed_attempt() {
+        let outcomes = [1, 2, 3, 9, 10, u32::MAX].map(|crashes| {
+            let JobCrash { delay, is_held_back, is_failed_attempt } = judge(crashes, false);
+            (delay.as_secs(), is_held_back, is_failed_attempt)
+        });
+
+        let long = [(1800, true, false), (1800, true, true), (1800, true, true)];
+        assert_eq!(outcomes[..3], [(1, false, false), (3, false, false), (9, true, false)]);
+        assert_eq!(outcomes[3..], long);
     }
 
     #[test]
-    fn the_delay_of_jobs_that_keep_sharing_the_blame_grows_beyond_any_restart_of_the_worker() {
-        let age = Duration::from_millis(200);
-        let delays = [2, 3, 5, 100].map(|crashes| JobVerdict { blame: Blame::Shared, crashes, age }.delay().as_secs());
+    fn a_job_is_not_alone_even_if_the_other_work_notices_the_crash_first() {
+        let suspects = CrashSuspects::default();
+        let is_charged = |trial: &JobTrial<'_>| trial.judge().crash.is_failed_attempt;
 
-        assert_eq!(delays, [2, 4, 16, 120]);
-    }
+        let first = start(&suspects, "a");
+        assert!(is_charged(&first));
 
-    #[test]
-    fn an_earlier_crash_at_another_age_does_not_shield_a_new_job() {
-        assert_eq!(blames_of(&[(35, 1, 1), (5, 0, 0)]), [Blame::Own, Blame::Own]);
-        assert_eq!(blames_of(&[(35, 4, 1), (5, 1, 5)]), [Blame::None, Blame::Own]);
+        let second = start(&suspects, "b");
+        assert!(!is_charged(&first));
+        second.record_crash();
+        assert!(!is_charged(&first));
+        first.record_crash();
+
+        let job = start(&suspects, "c");
+        let work = Work::timer(b"d", RequestId::from_u128(1));
+        let mut timer = suspects.try_admit(work, BootClock.now()).unwrap().unwrap();
+        assert!(!is_charged(&job));
+
+        timer.send_to(Arc::default());
+        timer.end(Evidence::Crashed);
+        assert!(!is_charged(&job));
     }
 }

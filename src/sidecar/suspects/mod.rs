@@ -28,8 +28,7 @@ use crate::types::{BootClock, Clock, ErrorCode, NodeName, Time, run_catching_pan
 use counts::{CrashCounts, CrashReport, UnansweredAttempt};
 pub(super) use disconnects::COINCIDENCE_TIME;
 use disconnects::{BrokenRequest, RecentDisconnects};
-use jobs::RunningSuspects;
-pub(super) use jobs::{Blame, JobHold, JobTrial};
+pub(super) use jobs::{JobTrial, JobVerdict};
 pub(super) use policy::Work;
 use policy::{GROUP_INTERVAL, Isolation, RunningWork, WorkId, isolation_of};
 
@@ -74,7 +73,9 @@ struct CrashBroadcast {
 struct SuspectState {
     counts: CrashCounts,
     running: RunningWork,
-    running_jobs: RunningSuspects,
+    running_jobs: usize,
+    /// The number of attempts of any work that have ended without a response.
+    interruptions: u64,
     disconnects: RecentDisconnects,
 }
 
@@ -138,7 +139,9 @@ impl CrashSuspects {
     pub(super) fn record_anonymous_disconnect(&self, sent_at: Time) {
         let request = BrokenRequest { work: WorkId::ANONYMOUS, sent_at, broken_at: BootClock.now() };
 
-        self.state().disconnects.record(request);
+        let mut state = self.state();
+        state.disconnects.record(request);
+        state.interruptions += 1;
     }
 
     /// Gives the key's held work another attempt.
@@ -261,8 +264,13 @@ impl Trial<'_> {
         self.evidence = evidence;
     }
 
-    fn record_in(&mut self, SuspectState { counts, disconnects, .. }: &mut SuspectState) {
+    fn record_in(&mut self, SuspectState { counts, disconnects, interruptions, .. }: &mut SuspectState) {
         let Some((instance, sent_at)) = self.sent.take() else { return };
+
+        if self.broken.is_some() || matches!(self.evidence, Evidence::Crashed | Evidence::Unanswered) {
+            *interruptions += 1;
+        }
+
         let attempt =
             || UnansweredAttempt { earlier_crashes: self.crashes, sent_at, ended_at: BootClock.now(), instance };
 

@@ -13,7 +13,7 @@ use crate::sidecar::contract::not_executed;
 use crate::types::{Backoff, RequestId, Time};
 
 pub(super) const CRASHES_TO_ISOLATE: u32 = 2;
-const CRASHES_TO_HOLD: u32 = 3;
+pub(super) const CRASHES_TO_HOLD: u32 = 3;
 /// Work that hangs fails other keys for as long as it runs, so its first hold lasts this many times as long.
 const HOLD_PER_RUN: u32 = 6;
 const HOLD_MIN: Duration = Duration::from_secs(5);
@@ -173,6 +173,10 @@ impl RunningWork {
         }
 
         true
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.counts.iter().all(|count| *count == 0)
     }
 
     fn has_room_for(&self, isolation: Isolation, now: Time) -> bool {

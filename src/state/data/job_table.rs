@@ -40,7 +40,8 @@ pub(in crate::state) struct StoredJob {
     pub(in crate::state) job: Arc<KeyJob>,
     pub(in crate::state) failures: u32,
     pub(in crate::state) last_error: Option<String>,
-    is_held_back: bool,
+    /// Its whole delay, if it is held back. That is longest for the job that has seen the most crashes.
+    pub(in crate::state) hold: Option<Duration>,
     /// When the next attempt may start, or when the job has finished.
     pub(in crate::state) due_at: Time,
     pub(in crate::state) phase: JobPhase,
@@ -68,7 +69,7 @@ impl StoredJob {
             last_error: self.last_error.clone(),
             delay_ms: remaining_ms(self.due_at.since(now)),
             outcome: self.outcome().cloned(),
-            is_held_back: self.is_held_back,
+            is_held_back: self.hold.is_some(),
         }
     }
 
@@ -200,9 +201,12 @@ impl JobTable {
 
         let number = self.last_result_number;
         let phase = outcome.map_or(JobPhase::Waiting, |outcome| JobPhase::Finished { outcome, number });
-        let due_at = encoded_at + Duration::from_millis(delay_ms);
 
-        StoredJob { job, failures, last_error, is_held_back, due_at, phase, progress: None, progress_changes: 0 }
+        let delay = Duration::from_millis(delay_ms);
+        let hold = is_held_back.then_some(delay);
+        let due_at = encoded_at + delay;
+
+        StoredJob { job, failures, last_error, hold, due_at, phase, progress: None, progress_changes: 0 }
     }
 
     /// Marks the operation's next job as running, if that is due.
@@ -240,7 +244,16 @@ impl JobTable {
         true
     }
 
-    /// The jobs that wait because they keep crashing their worker.
+    /// Makes the key's held jobs due.
+    pub(in crate::state) fn end_holds(&mut self, key: &str, now: Time) {
+        let places = Vec::from_iter(self.held_back.iter().filter(|(held_key, _)| **held_key == *key).cloned());
+
+        for place in places {
+            self.update(&place, |stored| Some(StoredJob { hold: None, due_at: now, ..stored? }));
+        }
+    }
+
+    /// The jobs that wait because their worker keeps crashing while they run.
     pub(in crate::state) fn held_back(&self) -> impl Iterator<Item = &StoredJob> {
         self.held_back.iter().filter_map(|place| self.jobs.get(place))
     }
@@ -290,7 +303,7 @@ impl JobTable {
         self.bytes += stored.bytes();
         self.progress_bytes += stored.progress_bytes();
 
-        if stored.is_held_back && matches!(stored.phase, JobPhase::Waiting) {
+        if stored.hold.is_some() && matches!(stored.phase, JobPhase::Waiting) {
             self.held_back.insert(place_of(&stored.job));
         }
 
@@ -306,7 +319,7 @@ impl JobTable {
         self.bytes -= stored.bytes();
         self.progress_bytes -= stored.progress_bytes();
 
-        if stored.is_held_back {
+        if stored.hold.is_some() {
             self.held_back.remove(&place_of(&stored.job));
         }
 

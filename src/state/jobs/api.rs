@@ -204,11 +204,17 @@ pub(crate) enum JobErrorKind {
     ResultTooLarge,
     /// The job did not reach the handler, and this does not count as an attempt.
     NotStarted,
-    /// The worker has crashed, perhaps because of another job. This does not count as an attempt either. The job
-    /// waits for at least this long.
-    Postponed(Duration),
-    /// The job keeps crashing the worker, and must wait. This is a failed attempt if it has run.
-    HeldBack { delay: Duration, has_run: bool },
+    WorkerCrashed(JobCrash),
+}
+
+/// The consequences for a job of a crash of its worker, which other work may have caused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct JobCrash {
+    /// The job waits for at least this long.
+    pub(crate) delay: Duration,
+    /// Whether it has seen so many crashes that an alert should name it.
+    pub(crate) is_held_back: bool,
+    pub(crate) is_failed_attempt: bool,
 }
 
 /// Why an attempt at a job has failed. `?` converts any error to it. See [`NewJob`] for an example.
@@ -219,6 +225,15 @@ pub struct JobError {
 }
 
 impl JobError {
+    /// Whether this counts towards the job's attempts.
+    pub(super) fn is_failed_attempt(&self) -> bool {
+        match self.kind {
+            JobErrorKind::Failed(_) => true,
+            JobErrorKind::WorkerCrashed(crash) => crash.is_failed_attempt,
+            JobErrorKind::ResultTooLarge | JobErrorKind::NotStarted => false,
+        }
+    }
+
     /// Operators see the first 300 characters of the cause, and so does the result's turn after the last attempt.
     pub fn new(cause: impl fmt::Display) -> Self {
         Self { cause: cause.to_string(), kind: JobErrorKind::Failed(None) }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::api::{JobAttempt, JobError, JobErrorKind};
+use super::api::{JobAttempt, JobError};
 use super::retry::next_status;
 use crate::rpc::trace::{Span, SpanRole, with_trace_context};
 use crate::service::Grant;
@@ -60,10 +60,10 @@ impl AttemptTask<'_> {
         }
 
         let ended = self.run_handler().await;
-        if let Err(JobError { kind: JobErrorKind::Failed(_) | JobErrorKind::HeldBack { has_run: true, .. }, cause }) =
-            &ended
+        if let Err(error) = &ended
+            && error.is_failed_attempt()
         {
-            self.record_failure(cause);
+            self.record_failure(&error.cause);
         }
 
         // The work is done, so its outcome is stored even if the replicas stay behind.

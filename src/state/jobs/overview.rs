@@ -131,10 +131,12 @@ impl JobOverview<'_> {
             Some(Stall { due_at: *due_at, description: format!("{} cannot start: {obstacle}", job.describe()) })
         });
 
+        // These rank after all other stalls, which may be the cause of the crashes, and the longest hold comes first.
         let holds = table.held_back().map(|stored| {
+            let due_at = Time::from_nanos(u64::MAX) - stored.hold.unwrap_or_default();
             let cause = stored.last_error.as_deref().unwrap_or_default();
 
-            Stall { due_at: stored.due_at, description: format!("{} keeps failing: {cause}", stored.job.describe()) }
+            Stall { due_at, description: format!("{} is held back, because {cause}", stored.job.describe()) }
         });
 
         stalls.chain(holds).min()

@@ -28,54 +28,52 @@ pub(super) fn next_status(
     let spec = &started.job.spec;
     let finished = |outcome| JobStatus { failures: started.failures, outcome: Some(outcome), ..JobStatus::default() };
 
-    let is_held_back = matches!(ended, Err(JobError { kind: JobErrorKind::HeldBack { .. }, .. }));
-
-    let (cause, retry_after) = match ended {
+    let error = match ended {
         // A slice of a response would keep the whole receive buffer in memory.
         Ok(result) if spec.body.len() + result.len() <= max_bytes => {
             return Some(finished(Ok(Bytes::copy_from_slice(&result))));
         }
-        Ok(_) | Err(JobError { kind: JobErrorKind::ResultTooLarge, .. }) => {
-            let cause = format!("the result is too large: a job's body and result may have {max_bytes} bytes together");
-            return Some(finished(Err(cause)));
-        }
-        Err(JobError { kind: JobErrorKind::NotStarted, .. }) => return None,
-        Err(JobError {
-            kind: JobErrorKind::Postponed(delay) | JobErrorKind::HeldBack { delay, has_run: false },
-            cause,
-        }) => {
-            return Some(JobStatus { is_held_back, ..postponed(started, &cause, delay.max(BACKOFF_MIN), rng) });
-        }
-        Err(JobError { kind: JobErrorKind::HeldBack { delay, .. }, cause }) => (format!("{cause:.300}"), Some(delay)),
-        Err(JobError { kind: JobErrorKind::Failed(retry_after), cause }) => (format!("{cause:.300}"), retry_after),
+        Ok(_) => return Some(finished(Err(describe_oversize(max_bytes)))),
+        Err(error) => error,
     };
 
-    let failures = started.failures.saturating_add(1);
-    if failures >= spec.attempts {
+    let (delay_ms, is_held_back) = match error.kind {
+        JobErrorKind::NotStarted => return None,
+        JobErrorKind::ResultTooLarge => return Some(finished(Err(describe_oversize(max_bytes)))),
+        JobErrorKind::Failed(retry_after) => (delay_ms_after_failure(started.failures, retry_after, rng), false),
+        JobErrorKind::WorkerCrashed(crash) => (delay_ms_after_crash(crash.delay, rng), crash.is_held_back),
+    };
+
+    let cause = format!("{:.300}", error.cause);
+    let failures = started.failures.saturating_add(error.is_failed_attempt().into());
+
+    if error.is_failed_attempt() && failures >= spec.attempts {
         let cause = format!("attempt {failures} of {} failed: {cause}", spec.attempts);
         return Some(JobStatus { failures, ..finished(Err(cause)) });
     }
 
+    Some(JobStatus { failures, last_error: Some(cause), delay_ms, outcome: None, is_held_back })
+}
+
+fn describe_oversize(max_bytes: usize) -> String {
+    format!("the result is too large: a job's body and result may have {max_bytes} bytes together")
+}
+
+fn delay_ms_after_failure(earlier_failures: u32, retry_after: Option<Duration>, rng: &RandomSource) -> u64 {
     let delay = match retry_after {
         Some(delay) => delay.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX),
-        None => Backoff::new(BACKOFF_MIN, BACKOFF_MAX).delay_after(started.failures),
+        None => Backoff::new(BACKOFF_MIN, BACKOFF_MAX).delay_after(earlier_failures),
     };
 
     let delay_ms = remaining_ms(delay);
     let jitter_ms = rng.up_to(delay_ms.min(remaining_ms(BACKOFF_MAX)) / JITTER_DIVISOR);
 
-    Some(JobStatus { failures, last_error: Some(cause), delay_ms: delay_ms + jitter_ms, outcome: None, is_held_back })
+    delay_ms + jitter_ms
 }
 
 /// The delay grows up to twofold, so that jobs that have seen the same crashes do not start together again.
-fn postponed(started: &StartedJob, cause: &str, delay: Duration, rng: &RandomSource) -> JobStatus {
+fn delay_ms_after_crash(delay: Duration, rng: &RandomSource) -> u64 {
     let delay_ms = remaining_ms(delay);
-    let last_error = Some(format!("{cause:.300}"));
 
-    JobStatus {
-        failures: started.failures,
-        last_error,
-        delay_ms: delay_ms + rng.up_to(delay_ms),
-        ..JobStatus::default()
-    }
+    delay_ms + rng.up_to(delay_ms)
 }

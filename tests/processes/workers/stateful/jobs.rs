@@ -151,7 +151,7 @@ async fn the_commands_and_metrics_show_jobs_and_a_deletion_frees_their_slots() {
 }
 
 #[tokio::test]
-async fn a_crash_of_the_worker_is_a_failed_attempt_but_its_absence_is_not() {
+async fn a_crash_of_the_worker_is_a_failed_attempt_only_for_a_job_that_ran_alone() {
     let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
     ring.start_job("w1", "poison", json!({ "body": { "crash": true } })).await;
     assert_eq!(ring.result_turn("w1", "poison").await["result"]["attempt"], 2);
@@ -161,18 +161,22 @@ async fn a_crash_of_the_worker_is_a_failed_attempt_but_its_absence_is_not() {
 
     // The last job gets its slot at the moment when the worker dies.
     for key in ["first", "second"] {
-        ring.start_job("w1", key, json!({ "body": { "chunks": [], "sleep": 3600 }, "attempts": 1 })).await;
+        ring.start_job("w1", key, json!({ "body": { "wait for": "go" }, "attempts": 1 })).await;
         until("the job runs", || !ring.recorded_ids("w1", key).is_empty()).await;
     }
     ring.start_job("w1", "queued", json!({ "attempts": 1 })).await;
     signal_worker(ring.node("w1"), Signal::KILL);
 
-    assert!(ring.result_turn("w1", "first").await["error"].is_string());
-    assert_eq!(ring.result_turn("w1", "queued").await["result"]["attempt"], 1);
+    until("the job runs again", || ring.recorded_ids("w1", "first").len() == 2).await;
+    std::fs::write(ring.folder_of("w1").join("go"), "").unwrap();
+
+    for key in ["first", "second", "queued"] {
+        assert_eq!(ring.result_turn("w1", key).await["result"]["attempt"], 1, "{key}");
+    }
 }
 
-#[tokio::test]
-async fn a_job_that_keeps_crashing_the_worker_costs_the_others_one_attempt() {
+/// Starts three jobs that have one attempt each, and checks that they finish after two crashes of the worker.
+async fn assert_jobs_outlast_crashes(start_poison: impl AsyncFnOnce(&StatefulRing)) {
     const KEYS: [&str; 3] = ["a", "b", "c"];
 
     let mut ring = StatefulRing::new().await;
@@ -181,26 +185,52 @@ async fn a_job_that_keeps_crashing_the_worker_costs_the_others_one_attempt() {
     ring.settled().await;
 
     for key in KEYS {
-        ring.start_job("w1", key, json!({ "body": { "wait for": "go" }, "attempts": 2 })).await;
+        ring.start_job("w1", key, json!({ "body": { "wait for": "go" }, "attempts": 1 })).await;
         until("the job runs", || !ring.recorded_ids("w1", key).is_empty()).await;
     }
 
-    ring.start_job("w1", "poison", json!({ "body": { "crash": "always", "sleep": 1.5 } })).await;
-    until("the worker has crashed four times", || ring.recorded_ids("w1", "poison").len() >= 4).await;
+    start_poison(&ring).await;
+    until("a job has been interrupted twice", || ring.recorded_ids("w1", "a").len() >= 3).await;
 
     std::fs::write(ring.folder_of("w1").join("go"), "").unwrap();
     for key in KEYS {
-        assert_eq!(ring.result_turn("w1", key).await["result"]["attempt"], 2, "{key}");
+        let turn = ring.result_turn("w1", key).await;
+        assert_eq!(turn["result"]["attempt"], 1, "{turn}");
     }
 }
 
 #[tokio::test]
-async fn a_job_that_keeps_crashing_the_worker_is_held_back_with_an_alert() {
-    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
-    ring.start_job("w1", "poison", json!({ "body": { "crash": "always", "sleep": 1.5 } })).await;
+async fn a_job_that_keeps_crashing_the_worker_at_different_times_costs_the_others_no_attempt() {
+    assert_jobs_outlast_crashes(async |ring| {
+        ring.start_job("w1", "poison", json!({ "body": { "crash": "always", "sleeps": [0, 3, 0] } })).await;
+    })
+    .await;
+}
 
-    shows(ring.node("w1"), "/v1/state/poison", "times during this job, so it is held back").await;
-    shows(ring.node("w1"), "/alerts", "the job 'job' of key 'poison' keeps failing: the worker failed").await;
+#[tokio::test]
+async fn a_timer_that_keeps_crashing_the_worker_costs_the_jobs_no_attempt() {
+    assert_jobs_outlast_crashes(async |ring| {
+        let call = json!({ "key": "poison", "text": r#"{"state":"poison","timer":0}"# });
+        ring.call("w1", "respond", &call).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_job_that_keeps_crashing_the_worker_is_held_back_with_an_alert_until_its_key_is_repaired() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let node = ring.node("w1");
+
+    ring.start_job("w1", "poison", json!({ "body": { "crash": "always" } })).await;
+    shows(node, "/alerts", "the job 'job' of key 'poison' is held back, because the worker failed").await;
+    shows(node, "/v1/state/poison", "failed 4 times while this job was running").await;
+
+    // The job would wait for at least 27 s. If it has already crashed again, that counts as its third crash.
+    ring.billing.run("state set poison 1", 0).await;
+    let report = get(node, "/v1/state/poison").await.json();
+    assert!(report["jobs"][0]["next_attempt"].as_f64() <= Some(18.0), "{report}");
+
+    shows(node, "/v1/state/poison", "failed 3 times while this job was running").await;
 }
 
 #[tokio::test]

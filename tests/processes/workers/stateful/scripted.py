@@ -78,7 +78,9 @@ class Handler(BaseHTTPRequestHandler):
             file.write(f"{job['key']} {job['id']}\n")
 
         if script.get("crash") == "always" or script.get("crash") and job["attempt"] == 1:
-            time.sleep(script.get("sleep", 0))
+            runs = (CONTROL / "ids").read_text().count(job["id"])
+            sleeps = script.get("sleeps", [0])
+            time.sleep(sleeps[(runs - 1) % len(sleeps)])
             os._exit(1)
 
         while "wait for" in script and not (CONTROL / script["wait for"]).exists():

@@ -21,6 +21,8 @@ pub(super) struct WorkerInstance {
     pub(super) batch_size: usize,
     /// According to the last health check.
     is_silent: AtomicBool,
+    /// Whether any work has ended without a response. The worker may still be running it.
+    has_unanswered_work: AtomicBool,
     /// The number of pending requests with each time limit.
     pending: Mutex<BTreeMap<Duration, usize>>,
     rejections: Mutex<Option<Rejections>>,
@@ -52,6 +54,14 @@ impl WorkerInstance {
     pub(super) async fn wait_for_failure(&self) -> &str {
         self.failed.cancelled().await;
         self.failure().unwrap_or_default()
+    }
+
+    pub(super) fn record_unanswered_work(&self) {
+        self.has_unanswered_work.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_unanswered_work(&self) -> bool {
+        self.has_unanswered_work.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_silent(&self) -> bool {

@@ -257,7 +257,7 @@ impl WorkerLink {
         let response = response.inspect_err(|error| match trial {
             _ if !error.is_disconnect() => {}
             Some(trial) => trial.record_disconnect(sent_at),
-            None => self.suspects.record_anonymous_disconnect(sent_at),
+            None => self.suspects.record_anonymous_disconnect(instance, sent_at),
         })?;
 
         // A proxy sends 5xx for a worker that is down. A worker that would lose its state may also just shed load.

@@ -1,8 +1,8 @@
 //! Keeps a job that crashes a worker from using up the attempts of the jobs that run beside it.
 //!
 //! Jobs are too long to run alone, so the cause of a crash is usually unknown. Each interrupted job therefore waits for
-//! longer after every crash. The guilty one sees all of its crashes, and soon waits long enough for the others to
-//! finish. Start at `CrashSuspects::admit_job`.
+//! longer after every crash. The guilty one sees all of its crashes, so the gaps between them grow until the others
+//! can finish. Start at `CrashSuspects::admit_job`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,8 +63,7 @@ impl CrashSuspects {
 
         state.running_jobs += 1;
 
-        let earlier_interruptions = state.interruptions;
-        Ok(JobTrial { suspects: self, work, crashes, earlier_interruptions, instance, is_judged: false })
+        Ok(JobTrial { suspects: self, work, crashes, instance, is_judged: false })
     }
 }
 
@@ -74,7 +73,6 @@ pub(in crate::sidecar) struct JobTrial<'a> {
     work: WorkId,
     /// Before this attempt.
     crashes: u32,
-    earlier_interruptions: u64,
     instance: Arc<WorkerInstance>,
     is_judged: bool,
 }
@@ -84,9 +82,8 @@ impl JobTrial<'_> {
     pub(in crate::sidecar) fn judge(&self) -> JobVerdict {
         let state = self.suspects.state();
 
-        // Other work that the crash has interrupted either still counts as running, or has already been counted.
-        let was_alone =
-            state.running_jobs == 1 && state.running.is_empty() && state.interruptions == self.earlier_interruptions;
+        // Other work that the crash has interrupted either still counts as running, or is already unanswered.
+        let was_alone = state.running_jobs == 1 && state.running.is_empty() && !self.instance.has_unanswered_work();
         let crashes = self.crashes.saturating_add(1);
 
         JobVerdict { crashes, crash: judge(crashes, was_alone) }
@@ -107,7 +104,7 @@ impl JobTrial<'_> {
         let crash = judge(crashes, false);
         let hold = if crash.is_held_back { crash.delay } else { Duration::ZERO };
 
-        state.interruptions += 1;
+        self.instance.record_unanswered_work();
         state.counts.record_job_crash(self.work, crashes, hold, BootClock.now());
     }
 }
@@ -120,6 +117,8 @@ impl Drop for JobTrial<'_> {
         self.suspects.update(|state| {
             if !self.is_judged && is_worker_failing {
                 self.record_crash_in(state);
+            } else if !self.is_judged {
+                self.instance.record_unanswered_work();
             }
 
             state.running_jobs -= 1;
@@ -132,8 +131,12 @@ mod tests {
     use super::super::{Evidence, Work};
     use super::*;
 
-    fn start<'a>(suspects: &'a CrashSuspects, key: &str) -> JobTrial<'a> {
-        suspects.admit_job(key, RequestId::from_u128(1), Arc::default()).ok().unwrap()
+    fn start<'a>(suspects: &'a CrashSuspects, key: &str, instance: &Arc<WorkerInstance>) -> JobTrial<'a> {
+        suspects.admit_job(key, RequestId::from_u128(1), Arc::clone(instance)).ok().unwrap()
+    }
+
+    fn is_charged(trial: &JobTrial<'_>) -> bool {
+        trial.judge().crash.is_failed_attempt
     }
 
     #[test]
@@ -149,26 +152,46 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_not_alone_even_if_the_other_work_notices_the_crash_first() {
+    fn a_job_is_not_alone_even_if_another_job_notices_the_crash_first() {
         let suspects = CrashSuspects::default();
-        let is_charged = |trial: &JobTrial<'_>| trial.judge().crash.is_failed_attempt;
+        let instance = Arc::default();
 
-        let first = start(&suspects, "a");
+        let first = start(&suspects, "a", &instance);
         assert!(is_charged(&first));
 
-        let second = start(&suspects, "b");
+        let second = start(&suspects, "b", &instance);
         assert!(!is_charged(&first));
+
         second.record_crash();
         assert!(!is_charged(&first));
-        first.record_crash();
+    }
 
-        let job = start(&suspects, "c");
-        let work = Work::timer(b"d", RequestId::from_u128(1));
+    #[test]
+    fn a_job_is_not_alone_even_if_a_timer_notices_the_crash_first() {
+        let suspects = CrashSuspects::default();
+        let instance = Arc::default();
+        let job = start(&suspects, "a", &instance);
+
+        let work = Work::timer(b"b", RequestId::from_u128(1));
         let mut timer = suspects.try_admit(work, BootClock.now()).unwrap().unwrap();
         assert!(!is_charged(&job));
 
-        timer.send_to(Arc::default());
+        timer.send_to(instance);
         timer.end(Evidence::Crashed);
         assert!(!is_charged(&job));
+    }
+
+    #[test]
+    fn a_job_is_not_alone_on_an_instance_that_may_still_run_a_cancelled_job() {
+        let suspects = CrashSuspects::default();
+        let instance = Arc::default();
+
+        start(&suspects, "finished", &instance).record_survival();
+        let cancelled = start(&suspects, "cancelled", &instance);
+        assert!(is_charged(&cancelled));
+        drop(cancelled);
+
+        assert!(!is_charged(&start(&suspects, "a", &instance)));
+        assert!(is_charged(&start(&suspects, "a", &Arc::default())));
     }
 }

@@ -74,8 +74,6 @@ struct SuspectState {
     counts: CrashCounts,
     running: RunningWork,
     running_jobs: usize,
-    /// The number of attempts of any work that have ended without a response.
-    interruptions: u64,
     disconnects: RecentDisconnects,
 }
 
@@ -136,12 +134,11 @@ impl CrashSuspects {
     }
 
     /// For a request without a `Trial`, such as a batch. Work that broke together with it has not broken alone.
-    pub(super) fn record_anonymous_disconnect(&self, sent_at: Time) {
+    pub(super) fn record_anonymous_disconnect(&self, instance: &WorkerInstance, sent_at: Time) {
         let request = BrokenRequest { work: WorkId::ANONYMOUS, sent_at, broken_at: BootClock.now() };
 
-        let mut state = self.state();
-        state.disconnects.record(request);
-        state.interruptions += 1;
+        instance.record_unanswered_work();
+        self.state().disconnects.record(request);
     }
 
     /// Gives the key's held work another attempt.
@@ -264,11 +261,11 @@ impl Trial<'_> {
         self.evidence = evidence;
     }
 
-    fn record_in(&mut self, SuspectState { counts, disconnects, interruptions, .. }: &mut SuspectState) {
+    fn record_in(&mut self, SuspectState { counts, disconnects, .. }: &mut SuspectState) {
         let Some((instance, sent_at)) = self.sent.take() else { return };
 
         if self.broken.is_some() || matches!(self.evidence, Evidence::Crashed | Evidence::Unanswered) {
-            *interruptions += 1;
+            instance.record_unanswered_work();
         }
 
         let attempt =

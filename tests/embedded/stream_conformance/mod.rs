@@ -71,6 +71,12 @@ async fn add_consumer(pair: &mut ServerPair, name: &str, settings: Value) {
     write_consumer(pair, "create", name, settings).await;
 }
 
+/// As the ring does it. Server 2.11 matches an erased message to its consumers by a subject that it has already
+/// overwritten with random bytes, so about one erasure in 200 leaves `num_pending` too high.
+async fn delete_message(pair: &mut ServerPair, sequence: u64) {
+    pair.call("STREAM.MSG.DELETE.S", json!({ "seq": sequence, "no_erase": true })).await;
+}
+
 fn starting_at(sequence: u64) -> Value {
     json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": sequence })
 }
@@ -112,8 +118,8 @@ async fn purges_and_deletions_move_consumers_alike(pair: &mut ServerPair) {
         pair.publish("aaaaaababa").await;
         pair.pull("c", batch(3)).await;
 
-        pair.call("STREAM.MSG.DELETE.S", json!({ "seq": 2 })).await;
-        pair.call("STREAM.MSG.DELETE.S", json!({ "seq": 10 })).await;
+        delete_message(pair, 2).await;
+        delete_message(pair, 10).await;
         pair.call("STREAM.PURGE.S", json!({ "seq": 5 })).await;
         pair.call("STREAM.PURGE.S", json!({ "filter": "s.b" })).await;
         pair.pull("c", batch(9)).await;
@@ -225,7 +231,7 @@ async fn requests_for_missing_things_fail_alike(pair: &mut ServerPair) {
 
     pair.call("STREAM.NAMES", json!({ "subject": "s.a" })).await;
     pair.call("STREAM.NAMES", json!({ "subject": "t.a" })).await;
-    pair.call("STREAM.MSG.DELETE.S", json!({ "seq": 1 })).await;
+    delete_message(pair, 1).await;
     pair.call("CONSUMER.INFO.S.c", Value::Null).await;
     pair.call("CONSUMER.DELETE.S.c", Value::Null).await;
 

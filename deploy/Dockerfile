@@ -9,6 +9,7 @@ FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN make build-release
+RUN scripts/licences.sh /image/licenses
 # The root certificates verify servers whose certificates come from a public CA.
 RUN mkdir -p /image /volumes/data /volumes/tmp \
     && cp target/release/nats-ring /image \

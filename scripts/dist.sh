@@ -28,10 +28,8 @@ add lib/systemd/system/nats-ring.service <"$source/deploy/nats-ring.service"
 "$program" completion zsh | add share/zsh/site-functions/_nats-ring
 "$program" completion fish | add share/fish/vendor_completions.d/nats-ring.fish
 
-for file in LICENSE LICENSE-APACHE LICENSE-MIT CHANGELOG.md; do
-    add "share/doc/nats-ring/$file" <"$source/$file"
-done
-python3 -B "$source/scripts/third_party_notices.py" "$host" | add share/doc/nats-ring/THIRD-PARTY-NOTICES
+add share/doc/nats-ring/CHANGELOG.md <"$source/CHANGELOG.md"
+"$source/scripts/licences.sh" "$staging/$name/share/doc/nats-ring"
 
 # Owners and modes do not depend on who builds the archive, because root's tar restores both.
 mkdir -p "$output"

@@ -1,7 +1,9 @@
 """Prints the licences and notices of the crates in the program, for the target that the argument names."""
 
 import json
+import platform
 import re
+import shutil
 import subprocess
 import sys
 from collections import defaultdict
@@ -13,10 +15,24 @@ NOTICE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice)", re.IGNORECASE
 SOURCE_SUFFIXES = {".rs", ".py", ".sh"}
 RULE = "=" * 80
 GLIBC_NOTICE = """\
-nats-ring is statically linked with the GNU C Library, copyright the Free Software Foundation, Inc. and others, under
-the GNU Lesser General Public License, version 2.1 or later: https://www.gnu.org/software/libc/
-To link it with another version of that library, run `make dist` in the source of nats-ring.
+nats-ring is statically linked with the GNU C Library, copyright the Free Software Foundation, Inc. and others:
+https://www.gnu.org/software/libc/. The library and its use are covered by the GNU Lesser General Public License,
+version 2.1 or later, whose text is in the file LGPL-2.1. This build contains:
+
+    {library}
+
+You may modify the program for your own use, and reverse-engineer it to debug such changes. To link it with a modified
+library, install that library and run `make dist` in the source of nats-ring.
+
+Written offer: for at least three years after you received this program, its distributor will give you on request the
+complete source of that version of the library and of this release of nats-ring, for no more than the cost of providing
+it.
 """
+# Each prints the source package of the installed C library, on the systems that have it.
+GLIBC_PACKAGE_QUERIES = [
+    ["dpkg-query", "--show", "--showformat=${source:Package} ${source:Version}\n", "libc6"],
+    ["rpm", "--query", "--queryformat=%{SOURCERPM}\n", "glibc"],
+]
 
 Package = dict[str, Any]
 
@@ -49,6 +65,20 @@ def describe(package: Package) -> str:
     return f"{package['name']} {package['version']} ({package['license']}) {origin}".strip()
 
 
+def describe_glibc() -> str:
+    """Distributions patch the library, so only their own source package corresponds to it."""
+    version = " ".join(platform.libc_ver())
+
+    for query in (query for query in GLIBC_PACKAGE_QUERIES if shutil.which(query[0])):
+        result = subprocess.run(query, capture_output=True, text=True)
+
+        if result.returncode == 0:
+            system = platform.freedesktop_os_release()["PRETTY_NAME"]
+            return f"{version}, from the source package {result.stdout.splitlines()[0]} of {system}"
+
+    return version
+
+
 def main() -> None:
     packages = linked_packages(sys.argv[1])
     names_by_notice: defaultdict[str, list[str]] = defaultdict(list)
@@ -56,7 +86,7 @@ def main() -> None:
         for notice in sorted(notices(package)):
             names_by_notice[notice].append(package["name"])
 
-    lines = [GLIBC_NOTICE] if "-linux-gnu" in sys.argv[1] else []
+    lines = [GLIBC_NOTICE.format(library=describe_glibc())] if "-linux-gnu" in sys.argv[1] else []
     lines += ["nats-ring contains the Rust standard library (MIT OR Apache-2.0) and these crates:", ""]
     lines += [describe(package) for package in packages]
     for notice, names in names_by_notice.items():

@@ -164,6 +164,9 @@ fn the_archive_has_licences_and_completions() {
         // The author of jemalloc, whose C code a crate bundles.
         ("share/doc/nats-ring/THIRD-PARTY-NOTICES", "Jason Evans"),
         ("share/doc/nats-ring/THIRD-PARTY-NOTICES", "GNU C Library"),
+        ("share/doc/nats-ring/THIRD-PARTY-NOTICES", "from the source package glibc 2."),
+        ("share/doc/nats-ring/THIRD-PARTY-NOTICES", "Written offer"),
+        ("share/doc/nats-ring/LGPL-2.1", "GNU LESSER GENERAL PUBLIC LICENSE"),
         ("share/zsh/site-functions/_nats-ring", "#compdef nats-ring"),
         ("share/fish/vendor_completions.d/nats-ring.fish", "complete -c nats-ring"),
     ];

@@ -12,6 +12,8 @@ use crate::common::cli::selected_program;
 use crate::sandbox::{Sandbox, set_owner, stdout_of};
 
 const RELEASE_BUILD: &str = "make build-release";
+/// Runs on this machine, because it needs cargo.
+const LICENCES_SCRIPT: &str = "scripts/licences.sh ";
 
 pub struct Image {
     pub sandbox: Sandbox,
@@ -80,6 +82,11 @@ impl Builder {
             ("RUN", RELEASE_BUILD) => {
                 sandbox.create_folder("target/release");
                 fs::copy(selected_program(), sandbox.outside("target/release/nats-ring")).unwrap();
+            }
+            ("RUN", script) if script.starts_with(LICENCES_SCRIPT) => {
+                let (program, folder) = script.split_once(' ').unwrap();
+
+                stdout_of(Command::new(sandbox.outside(program)).arg(sandbox.outside(folder)));
             }
             ("RUN", script) => _ = stdout_of(&mut sandbox.command(&["/bin/sh", "-c", script])),
             ("COPY", arguments) => self.copy(arguments, image),

@@ -129,9 +129,27 @@ fn the_guide_shows_lines_of_the_worker_image() {
     }
 }
 
-async fn start_worker(server: &NatsServer) -> (Image, NodeProcess) {
+fn worker_image() -> Image {
     let builder = Builder::new(&root().join("examples/workers")).with_image("nats-ring", node_image());
-    let mut image = builder.build(&root().join("deploy/worker.Dockerfile"));
+
+    builder.build(&root().join("deploy/worker.Dockerfile"))
+}
+
+/// These are the files of the image's own layers, without those of its base.
+#[test]
+fn both_images_carry_the_licences_and_root_certificates() {
+    for (image, folder) in [(node_image(), "/licenses"), (worker_image(), "/licenses/nats-ring")] {
+        let read = |path: &str| fs::read_to_string(image.sandbox.outside(path)).unwrap();
+
+        assert!(read(&format!("{folder}/LICENSE-MIT")).contains("Permission is hereby granted"));
+        assert!(read(&format!("{folder}/LGPL-2.1")).contains("GNU LESSER GENERAL PUBLIC LICENSE"));
+        assert!(read(&format!("{folder}/THIRD-PARTY-NOTICES")).contains("Written offer"));
+        assert!(read("/etc/ssl/certs/ca-certificates.crt").contains("BEGIN CERTIFICATE"));
+    }
+}
+
+async fn start_worker(server: &NatsServer) -> (Image, NodeProcess) {
+    let mut image = worker_image();
 
     connect(&mut image, server);
     let worker_url = image.sandbox.environment.get_mut("NATS_RING_WORKER").unwrap();

@@ -1,0 +1,13 @@
+#!/usr/bin/env bash
+# Writes the licences and notices that must accompany a build of this machine: scripts/licences.sh FOLDER
+set -euo pipefail
+
+folder=$1
+source=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+host=$(rustc -vV | sed -n 's/^host: //p')
+
+install -d "$folder"
+install -m 644 "$source"/{LICENSE,LICENSE-APACHE,LICENSE-MIT,deploy/LGPL-2.1} "$folder"
+
+python3 -B "$source/scripts/third_party_notices.py" "$host" >"$folder/THIRD-PARTY-NOTICES"
+chmod 644 "$folder/THIRD-PARTY-NOTICES"

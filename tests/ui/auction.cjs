@@ -7,6 +7,7 @@ const { PHONE, Site, audit, counts, eventually, freePort, shows } = require("./s
 const VIEWERS = Array.from({ length: 100 }, (_, number) => `viewer${number}`);
 const USERS = ["alice", "bob", "carol", ...VIEWERS];
 const PASSWORD = "secret";
+const TOKEN = "token-of-the-nodes";
 const WORKER = ["--import", process.env.TSX, "examples/auction/worker.ts"];
 const FLAGS = ["--forward-headers", "x-user", "--pass-status", "--consistency", "quorum", "--partitions", "8"];
 
@@ -14,7 +15,11 @@ async function startSidecar(site, name) {
   const port = await freePort();
   site.spawn("node", WORKER, { PORT: port });
 
-  return site.node(name, "sidecar", "--state", ...FLAGS, "--worker", `http://127.0.0.1:${port}`);
+  const worker = ["--worker", `http://127.0.0.1:${port}`];
+  const node = await site.node(name, "sidecar", "--state", ...FLAGS, "--http-token", TOKEN, ...worker);
+  const get = (path) => fetch(node.url + path, { headers: { Authorization: `Bearer ${TOKEN}` } });
+
+  return { ...node, get, json: async (path) => (await get(path)).json() };
 }
 
 async function startNginx(site, nodes) {
@@ -25,6 +30,7 @@ async function startNginx(site, nodes) {
     .readFileSync("examples/auction/nginx.conf", "utf8")
     .replace(/127\.0\.0\.1:808(\d)/g, (_, number) => new URL(nodes[number - 1].url).host)
     .replace("127.0.0.1:8000", address)
+    .replace("change-me", TOKEN)
     .replaceAll("/srv/auction", folder);
   const paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map((name) => `${name}_temp_path ${name};`);
   const types = "types { text/html html; text/css css; text/javascript js; }";
@@ -90,7 +96,7 @@ test("two pages bid through a drain and a crash, and no money is lost", async (t
 
   await t.test("all users' watches of a lot share one read on each node", async () => {
     const turns = async () => {
-      const texts = await Promise.all(nodes.map(async (node) => (await fetch(`${node.url}/metrics`)).text()));
+      const texts = await Promise.all(nodes.map(async (node) => (await node.get("/metrics")).text()));
       return texts.reduce((sum, text) => sum + Number(text.match(/^nats_ring_state_calls_total (\d+)/m)[1]), 0);
     };
 

@@ -31,8 +31,7 @@ impl Signals {
 
     /// Like `listen`, but an ignored SIGINT stays ignored, so that a user's command inherits that.
     pub(in crate::cli) fn listen_for_command() -> Result<Self, CliError> {
-        let ignores_interrupt = ignores(SIGINT).unwrap_or(false);
-        Self::install(!ignores_interrupt)
+        Self::install(!ignores_interrupt())
     }
 
     fn install(handles_interrupt: bool) -> Result<Self, CliError> {
@@ -45,10 +44,6 @@ impl Signals {
         let terminate = install(SignalKind::terminate())?;
 
         Ok(Self { last_signal_at: None, interrupt, terminate, hang_up })
-    }
-
-    pub(in crate::cli) fn handles_interrupt(&self) -> bool {
-        self.interrupt.is_some()
     }
 
     /// Waits for the next signal and returns its name.
@@ -72,6 +67,10 @@ impl Signals {
             Some(()) = async { self.hang_up.as_mut()?.recv().await } => "HUP",
         }
     }
+}
+
+pub(in crate::cli) fn ignores_interrupt() -> bool {
+    ignores(SIGINT).unwrap_or(false)
 }
 
 /// Whether this process ignores the signal. `None` if that cannot be determined.

@@ -10,7 +10,7 @@ use rustix::process::{
     Pid, Signal, getpriority_process, kill_process, kill_process_group, setpriority_process, test_kill_process_group,
 };
 
-use super::fixture::{READY, cli_command, finish, run_cli};
+use super::fixture::{READY, Run, cli_command, finish, run_cli};
 use crate::common::cli::PROGRAM;
 use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
@@ -20,6 +20,7 @@ use crate::common::node::NodeProcess;
 /// Prints the ID of a grandchild in a process group of its own. Neither process reacts to SIGTERM.
 const STUBBORN: &str = "set -m; trap '' TERM; sleep 300 & echo \"running $!\"; wait";
 const POLITE: &str = "trap 'echo stopping; exit 3' TERM; sleep 300 & echo \"running $!\"; wait";
+const PRESS_CTRL_C: &str = r"os.write(terminal, b'\x03')";
 /// Long enough for a renewal on a busy machine.
 const TTL: &str = "8s";
 
@@ -410,28 +411,53 @@ async fn the_command_can_prompt_at_the_terminal() {
     finish(terminal, "yes\n").await.assert_says(&["got yes"]);
 }
 
-#[tokio::test]
-async fn ctrl_c_reaches_a_command_that_has_left_the_terminals_process_group() {
-    const PRESS_CTRL_C: &str = "
-import os, pty, sys
+/// Runs `program` under the lock at a terminal, and executes `interrupt` once it is running. Both are Python.
+async fn interrupt_at_terminal(interrupt: &str, program: &str) -> Run {
+    let driver = format!(
+        "
+import os, pty, signal, sys
 
 def read(terminal):
     text = os.read(terminal, 1024)
     if b'running' in text:
-        os.write(terminal, b'\\x03')
+        {interrupt}
     return text
 
 print('ended with', os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:], read)))
-";
+"
+    );
 
     let cluster = start_node().await;
     let url = cluster.server.url();
 
     let mut terminal = interruptible("python3");
-    terminal.args(["-c", PRESS_CTRL_C, PROGRAM, "lock", "job", "--nats", &url, "--"]);
-    terminal.args(["python3", "-uc", "import os, time; os.setpgrp(); print('running'); time.sleep(20)"]);
+    terminal.args(["-c", &driver, PROGRAM, "lock", "job", "--nats", &url, "--", "python3", "-uc", program]);
 
-    finish(terminal, "").await.assert_says(&["ended with -2"]);
+    finish(terminal, "").await
+}
+
+#[tokio::test]
+async fn ctrl_c_reaches_a_command_that_has_left_the_terminals_process_group() {
+    let program = "import os, time; os.setpgrp(); print('running'); time.sleep(20)";
+
+    interrupt_at_terminal(PRESS_CTRL_C, program).await.assert_says(&["ended with -2"]);
+}
+
+#[tokio::test]
+async fn ctrl_c_and_kill_each_interrupt_a_command_once_at_a_terminal() {
+    // `lock` leads the terminal's process group.
+    const KILL: &str = "os.kill(os.tcgetpgrp(terminal), signal.SIGINT)";
+    const COUNT_INTERRUPTS: &str = "
+from signal import *
+
+pthread_sigmask(SIG_BLOCK, [SIGINT])
+print('running')
+print('interrupts:', [sigtimedwait([SIGINT], seconds) is not None for seconds in (20, 1)])
+";
+
+    for interrupt in [PRESS_CTRL_C, KILL] {
+        interrupt_at_terminal(interrupt, COUNT_INTERRUPTS).await.assert_says(&["interrupts: [True, False]"]);
+    }
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! This process holds the lock. `watchdog` runs the command, and stops it with all its `descendants`.
 
 mod descendants;
+mod interrupts;
 pub(in crate::cli) mod watchdog;
 
 use std::ffi::OsString;
@@ -22,9 +23,10 @@ use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::denial::reporting_denials;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Stop, one_line, print_warning};
-use crate::cli::common::signals::Signals;
+use crate::cli::common::signals::{Signals, ignores_interrupt};
 use crate::cli::common::{logging, runtime};
 use crate::types::{Time, Version};
+use interrupts::InterruptOrigins;
 use watchdog::{Watchdog, WatchdogOrder};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
@@ -92,13 +94,9 @@ pub(in crate::cli) fn run(args: LockArgs) -> Result<ExitCode, CliError> {
 
 async fn lock_and_run(args: &LockArgs, was_interrupted: Arc<AtomicBool>) -> CommandResult<u8> {
     let name = one_line(&args.name);
+    let origins = (!ignores_interrupt()).then(|| record_interrupts(was_interrupted)).transpose();
+    let origins = origins.map_err(|error| CliError::internal("cannot install signal handlers", error))?;
     let mut signals = Signals::listen_for_command()?;
-
-    // The handler itself sets the flag, because the runtime can report the command's exit before the signal.
-    if signals.handles_interrupt() {
-        let registered = signal_hook::flag::register(Signal::INT.as_raw(), was_interrupted);
-        registered.map_err(|error| CliError::internal("cannot install signal handlers", error))?;
-    }
 
     let guard = tokio::select! {
         guard = reporting_denials(acquire(args)) => guard?,
@@ -108,7 +106,7 @@ async fn lock_and_run(args: &LockArgs, was_interrupted: Arc<AtomicBool>) -> Comm
         }
     };
 
-    let code = run_command(&args.command, &guard, &mut signals).await;
+    let code = run_command(&args.command, &guard, &mut signals, origins).await;
     let released = guard.release().await;
     let code = code?;
 
@@ -128,6 +126,12 @@ async fn lock_and_run(args: &LockArgs, was_interrupted: Arc<AtomicBool>) -> Comm
     }
 
     Ok(code)
+}
+
+/// The handler itself sets the flag, because the runtime can report the command's exit before the signal.
+fn record_interrupts(was_interrupted: Arc<AtomicBool>) -> io::Result<InterruptOrigins> {
+    signal_hook::flag::register(Signal::INT.as_raw(), was_interrupted)?;
+    InterruptOrigins::record()
 }
 
 async fn acquire(args: &LockArgs) -> CommandResult<LockGuard> {
@@ -171,7 +175,12 @@ fn not_acquired(name: &str, error: LockError) -> CliError {
 }
 
 /// Returns the command's exit code once it has exited, or has been stopped because the lock is lost.
-async fn run_command(command: &[OsString], guard: &LockGuard, signals: &mut Signals) -> Result<u8, CliError> {
+async fn run_command(
+    command: &[OsString],
+    guard: &LockGuard,
+    signals: &mut Signals,
+    mut origins: Option<InterruptOrigins>,
+) -> Result<u8, CliError> {
     let token = sortable(guard.token());
     let watchdog = Watchdog::start(command, [TOKEN_VARIABLE, &token]);
     let mut watchdog = watchdog.map_err(|error| CliError::internal("cannot start a helper process", error))?;
@@ -188,7 +197,7 @@ async fn run_command(command: &[OsString], guard: &LockGuard, signals: &mut Sign
                 deadline = stop_by;
                 watchdog.send(WatchdogOrder::Deadline { nanos: deadline.as_nanos() }).await;
             }
-            name = signals.next_undebounced() => watchdog.send(order_for_signal(name)).await,
+            name = signals.next_undebounced() => watchdog.send(order_for_signal(name, origins.as_mut())).await,
             status = watchdog.wait() => break status,
         }
     };
@@ -204,14 +213,14 @@ async fn run_command(command: &[OsString], guard: &LockGuard, signals: &mut Sign
     Err(CliError::new(Code::Unknown, message))
 }
 
-fn order_for_signal(name: &str) -> WatchdogOrder {
+fn order_for_signal(name: &str, origins: Option<&mut InterruptOrigins>) -> WatchdogOrder {
     let signal = match name {
         "INT" => Signal::INT,
         "HUP" => Signal::HUP,
         _ => Signal::TERM,
     };
 
-    let is_from_terminal = signal == Signal::INT && std::fs::File::open("/dev/tty").is_ok();
+    let is_from_terminal = signal == Signal::INT && origins.is_some_and(InterruptOrigins::were_from_terminal);
     WatchdogOrder::Signal { number: signal.as_raw(), is_from_terminal }
 }
 

@@ -54,6 +54,41 @@ async fn while_starting(State(mut started): State<AppReceiver>, uri: Uri, reques
 
     match app {
         Some(app) => app.handle(request).await,
+        None if request.headers().contains_key("last-event-id") => reconnect_later(),
         None => not_ready(),
+    }
+}
+
+/// A browser reconnects after an event stream has ended, but gives up after an error status. The stream has no event,
+/// so it suits any watch, and any origin may read it.
+fn reconnect_later() -> Response {
+    let headers =
+        [("content-type", "text/event-stream"), ("cache-control", "no-store"), ("access-control-allow-origin", "*")];
+
+    (headers, "retry: 1000\n: this node is still starting\n").into_response()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use axum::body::{Body, to_bytes};
+
+    use super::*;
+
+    async fn watch_with(header: &str) -> Response {
+        let (_app, started) = watch::channel(None);
+        let request = Request::get("/v1/watch/view?key=a").header(header, "1").body(Body::empty()).unwrap();
+
+        while_starting(State(started), request.uri().clone(), request).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_start_gives_a_reconnecting_watch_an_empty_stream_and_other_requests_an_error() {
+        assert_eq!(watch_with("x-other").await.status(), 503);
+
+        let response = watch_with("last-event-id").await;
+        assert_eq!(response.status(), 200);
+        assert_eq!(response.headers()["content-type"], "text/event-stream");
+        assert!(to_bytes(response.into_body(), 100).await.unwrap().starts_with(b"retry: 1000\n"));
     }
 }

@@ -89,18 +89,21 @@ impl ConsumerApi<'_> {
         }
     }
 
-    /// The state of each consumer. One may be missing if others are deleted meanwhile.
-    pub(in crate::consumer) async fn list(self) -> Result<Vec<ConsumerInfo>, JetStreamError> {
+    /// The state of each consumer, on one page. One may be left out if others are deleted meanwhile.
+    pub(in crate::consumer) async fn list(self) -> Result<Page<ConsumerInfo>, JetStreamError> {
         let endpoint = format!("CONSUMER.LIST.{}", self.stream);
-        let mut consumers = Vec::new();
+        let mut all = Page::default();
 
         loop {
-            let page: Page<ConsumerInfo> = self.client.query(&endpoint, json!({ "offset": consumers.len() })).await?;
-            let is_empty = page.items.is_empty();
-            consumers.extend(page.items);
+            let page: Page<ConsumerInfo> = self.client.query(&endpoint, json!({ "offset": all.listed() })).await?;
+            let is_empty = page.listed() == 0;
 
-            if is_empty || consumers.len() >= page.total {
-                return Ok(consumers);
+            all.items.extend(page.items);
+            all.missing.extend(page.missing);
+            all.total = page.total;
+
+            if is_empty || all.listed() >= all.total {
+                return Ok(all);
             }
         }
     }
@@ -112,7 +115,7 @@ impl ConsumerApi<'_> {
         let mut offset = 0;
 
         loop {
-            let Page::<String> { items: page, total } =
+            let Page::<String> { items: page, total, .. } =
                 self.client.query(&endpoint, json!({ "offset": offset })).await?;
             if names.last().is_some_and(|last| page.first().is_none_or(|first| first > last)) {
                 return Err("the list of consumers changed while it was read".to_owned().into());

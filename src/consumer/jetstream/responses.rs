@@ -289,7 +289,17 @@ pub(crate) struct SequenceInfo {
 pub(crate) struct Page<T> {
     #[serde(rename = "streams", alias = "consumers", deserialize_with = "null_as_default")]
     pub(crate) items: Vec<T>,
+    /// The names of those that belong on this page, but have not responded to the cluster's leader.
+    #[serde(deserialize_with = "null_as_default")]
+    pub(crate) missing: Vec<String>,
     pub(crate) total: usize,
+}
+
+impl<T> Page<T> {
+    /// How much of `total` the page covers.
+    pub(crate) fn listed(&self) -> usize {
+        self.items.len() + self.missing.len()
+    }
 }
 
 /// An account, or one of its tiers.

@@ -13,7 +13,7 @@ use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::consumers::ConsumerApi;
 use crate::consumer::jetstream::fitness::{StreamRole, check_possible};
 use crate::consumer::jetstream::lookup::MessageLookup;
-use crate::consumer::jetstream::responses::ConsumerInfo;
+use crate::consumer::jetstream::responses::{ConsumerInfo, Page};
 use crate::consumer::jetstream::stream::{StreamInfo, shell_word, stream_storing};
 use crate::consumer::jetstream::transform::SubjectTransform;
 use crate::consumer::layout::covers;
@@ -111,7 +111,8 @@ impl LetterInspector<'_> {
 
     async fn readers(&self, stream: &str, stored: &str) -> Result<Option<Vec<String>>, JetStreamError> {
         let consumers = self.if_allowed("CONSUMER.LIST", ConsumerApi { client: self.client, stream }.list()).await?;
-        Ok(consumers.map(|all| all.iter().filter(|consumer| retains(consumer, stored)).map(identity_of).collect()))
+
+        consumers.map(|consumers| readers_among(&consumers, stream, stored)).transpose()
     }
 
     /// Whether the stream is known to lack the letter of this size that it has acknowledged.
@@ -144,6 +145,18 @@ impl LetterInspector<'_> {
 
         self.denied.lock().insert(endpoint, self.clock.now() + delay);
         Ok(None)
+    }
+}
+
+/// The identities of the consumers for which an interest stream keeps a letter.
+fn readers_among(consumers: &Page<ConsumerInfo>, stream: &str, stored: &str) -> Result<Vec<String>, JetStreamError> {
+    let readers = Vec::from_iter(consumers.items.iter().filter(|consumer| retains(consumer, stored)).map(identity_of));
+
+    match consumers.missing.first() {
+        Some(silent) if readers.is_empty() => {
+            Err(format!("consumer {silent} of stream {stream} does not respond").into())
+        }
+        _ => Ok(readers),
     }
 }
 
@@ -188,4 +201,21 @@ pub(in crate::consumer) async fn check_dead_letter(
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_consumer_is_named_unless_another_one_keeps_the_letter() {
+        let readers = |consumers: Value| {
+            let page = serde_json::from_value(json!({ "consumers": consumers, "missing": ["audit"] })).unwrap();
+            readers_among(&page, "DEAD", "dead").map_err(|error| error.to_string())
+        };
+
+        assert_eq!(readers(json!([])).unwrap_err(), "consumer audit of stream DEAD does not respond");
+        assert_eq!(readers(json!([{ "name": "alerts" }])).unwrap().len(), 1);
+    }
 }

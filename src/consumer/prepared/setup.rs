@@ -167,22 +167,33 @@ async fn reject_if_copied(client: &StreamClient, name: &str) -> Result<(), Consu
     let mut offset = 0;
 
     loop {
-        // This user may not be allowed to list streams. The plan's warning then has to suffice.
-        let page: Page<StreamInfo> = client.query("STREAM.LIST", json!({ "offset": offset })).await.unwrap_or_default();
+        let page: Page<StreamInfo> = match client.query("STREAM.LIST", json!({ "offset": offset })).await {
+            // This user may not list streams. The plan's warning then has to suffice.
+            Err(error) if error.silence.is_some() => return Ok(()),
+            page => page?,
+        };
 
-        for stream in &page.items {
-            if stream.origins().any(|origin| origin.name == name) {
-                let quoted = json!(stream.config.name);
-                let problem = format!("stream {quoted} copies {name}, and relies on its current subjects");
-                return Err(ConsumerError::unsuitable(problem, "consume the stream as it is, or add --into"));
-            }
-        }
+        reject_copies_on(&page, name)?;
 
-        offset += page.items.len();
-        if page.items.is_empty() || offset >= page.total {
+        offset += page.listed();
+        if page.listed() == 0 || offset >= page.total {
             return Ok(());
         }
     }
+}
+
+fn reject_copies_on(page: &Page<StreamInfo>, name: &str) -> Result<(), ConsumerError> {
+    if let Some(copy) = page.items.iter().find(|stream| stream.origins().any(|origin| origin.name == name)) {
+        let problem = format!("stream {} copies {name}, and relies on its current subjects", json!(copy.config.name));
+        return Err(ConsumerError::unsuitable(problem, "consume the stream as it is, or add --into"));
+    }
+
+    if let Some(silent) = page.missing.first() {
+        let problem = format!("stream {} does not respond, and may be a copy of {name}", json!(silent));
+        return Err(ConsumerError::unsuitable(problem, "try again when it has a leader, or add --into"));
+    }
+
+    Ok(())
 }
 
 fn mismatch(stream: &StreamInfo, pattern: &KeyPattern, subjects: &str) -> ConsumerError {
@@ -310,5 +321,20 @@ impl StreamPlan {
         }
 
         StreamInfo::fetch(&self.client, &self.stream).await?.check(&self.client, self.partitions).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_that_does_not_respond_may_be_a_copy() {
+        let check =
+            |missing| reject_copies_on(&serde_json::from_value(json!({ "missing": missing })).unwrap(), "ORDERS");
+
+        assert!(check(json!(null)).is_ok());
+        assert!(check(json!(["ARCHIVE"])).unwrap_err().to_string().contains(r#""ARCHIVE" does not respond"#));
     }
 }

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 
 from services import RequestFailed, watch_count
-from workloads import Cache, Calls, Messages, Sends, Workload
+from workloads import Cache, Calls, Jobs, Messages, Sends, Workload
 
 WRITERS = 4
 KEYS_PER_WRITER = 32
@@ -22,7 +22,7 @@ PAUSE_SECONDS = 0.1
 WARM_UP_SECONDS = 2
 # The time for a request to succeed, with all its retries.
 RETRY_SECONDS = 240
-# The time for messages, sends and watches to catch up. A watch that has missed a change reads again after 30 s.
+# The time for messages, sends, jobs and watches to catch up. A watch that has missed a change reads again after 30 s.
 CATCH_UP_SECONDS = 60
 
 COUNTING = threading.Lock()
@@ -188,7 +188,7 @@ def check(all_counters: list[Counters], watches: Watches) -> dict:
 
 
 def main() -> None:
-    of_workers = [Counters(Calls()), Counters(Messages()), Counters(Sends())]
+    of_workers = [Counters(Calls()), Counters(Messages()), Counters(Sends()), Counters(Jobs())]
     all_counters = [Counters(Cache()), *of_workers]
     watches = Watches(of_workers)
 

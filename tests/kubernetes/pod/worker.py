@@ -1,12 +1,34 @@
-"""A stateful worker whose keys are counters. Unlike the example in the image, it also has a send and a read."""
+"""A stateful worker whose keys are counters. Unlike the example in the image, it also has a send, a job and a read."""
 
 import json
 import os
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+HEALTH = {
+    "operations": ["add", "forward", "start"],
+    "internal": ["receive"],
+    "reads": ["count"],
+    "jobs": {"work": 100},
+    "nulls": "ignore",
+}
+# Long enough that every disruption interrupts some jobs.
+JOB_SECONDS = 1
 
 
 def take_turn(path: str, turn: dict) -> dict:
+    if path == "/job/work":
+        time.sleep(JOB_SECONDS)
+        return {"result": "done"}
+
     count = turn["state"] or 0
+    if path == "/call/start":
+        return {"jobs": {turn["id"]: {"operation": "work"}}, "reply": count}
+
+    # A job that has failed leaves its counter too low.
+    if path == "/result" and turn.get("result") != "done":
+        return {}
+
     if path == "/call/count":
         return {"reply": count}
 
@@ -22,7 +44,7 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
-        self.respond({"operations": ["add", "forward"], "internal": ["receive"], "reads": ["count"], "nulls": "ignore"})
+        self.respond(HEALTH)
 
     def do_POST(self) -> None:
         turn = json.loads(self.rfile.read(int(self.headers["Content-Length"])))

@@ -46,4 +46,14 @@ class Sends(Calls):
         return request_count(WORKERS, "POST", "/v1/call/forward", {"key": f"sender-{key}", "to": key}, request_id)
 
 
+class Jobs(Calls):
+    """Each call starts a slow job, whose result is the increment."""
+
+    name = "jobs"
+
+    def add(self, key: str, request_id: str) -> int | None:
+        request_count(WORKERS, "POST", "/v1/call/start", {"key": key}, request_id)
+        return None
+
+
 Workload = Cache | Calls

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::account::MemoryAccount;
-use super::data::due::{DueKind, Stall};
+use super::data::due::{DueKind, Stall, StallRank};
 use super::held::HeldPartition;
 use crate::types::Time;
 
@@ -138,14 +138,15 @@ fn describe_holdup(held: &HeldPartition, now: Time) -> Option<Stall> {
     let (kind, key, holdup) = held.holdups().min_by_key(|(.., holdup)| holdup.since)?;
     let describe = || format!("a {} of key '{key:.64}' only waits: {}", kind.name(), holdup.describe());
 
-    (now.since(holdup.since) >= HOLDUP_MAX).then(|| Stall { due_at: holdup.since, description: describe() })
+    (now.since(holdup.since) >= HOLDUP_MAX)
+        .then(|| Stall { rank: StallRank::DueAt(holdup.since), description: describe() })
 }
 
 fn describe_overdue(held: &HeldPartition, kind: DueKind, now: Time) -> Option<Stall> {
     let (due_at, key) = held.data.due_index(kind).oldest_overdue(now)?;
     let description = format!("{} is overdue by {} s", held.describe_work(kind, key)?, now.since(due_at).as_secs());
 
-    Some(Stall { due_at, description })
+    Some(Stall { rank: StallRank::DueAt(due_at), description })
 }
 
 /// Timers often have a name of their own for each key, so they all count as one.

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::data::attempts::CallAttempts;
-use super::data::due::{DueKind, Stall};
+use super::data::due::{DueKind, Stall, StallRank};
 use super::data::frozen::FrozenPartition;
 use super::data::holdup::Holdup;
 use super::data::partition::PartitionState;
@@ -266,12 +266,12 @@ impl HeldPartition {
 
         if data.is_importing() && data.timer_count() + data.sends.len() + data.jobs.all().len() > 0 {
             let description = "jobs, timers and sends wait for an import to finish; if it was interrupted, repeat it";
-            return Some(Stall { due_at: Time::ZERO, description: description.to_owned() });
+            return Some(Stall { rank: StallRank::DueAt(Time::ZERO), description: description.to_owned() });
         }
 
         if let Some((key, AttemptRecord { last_error: Some(cause), .. })) = self.publish_failures().next() {
             let description = format!("a message of key '{key:.64}' is not published: {cause}");
-            return Some(Stall { due_at: Time::ZERO, description });
+            return Some(Stall { rank: StallRank::DueAt(Time::ZERO), description });
         }
 
         let stall_of = |kind| data.due_index(kind).describe_stall(now, |key| self.describe_work(kind, key));
@@ -282,7 +282,7 @@ impl HeldPartition {
         let (send, cause) = self.undelivered().find_map(|(send, attempts)| Some((send, attempts.stall_cause(now)?)))?;
         let description = format!("{} is not delivered: {cause}", send.describe());
 
-        Some(Stall { due_at: now, description })
+        Some(Stall { rank: StallRank::DueAt(now), description })
     }
 
     /// `None` if the message has taken effect already.

@@ -70,11 +70,19 @@ struct Postponement {
     holdup: Option<Box<Holdup>>,
 }
 
-/// Work that keeps failing. The alert names the oldest, because later work may only be its victim.
+/// Work that keeps failing. The alert names the one with the lowest rank.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::state) struct Stall {
-    pub(in crate::state) due_at: Time,
+    pub(in crate::state) rank: StallRank,
     pub(in crate::state) description: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::state) enum StallRank {
+    /// The oldest comes first, because later work may only be its victim.
+    DueAt(Time),
+    /// A job that crashes have interrupted. Any other stall may be their cause. The longest hold comes first.
+    HeldFor(std::cmp::Reverse<Duration>),
 }
 
 #[derive(Debug, Default)]
@@ -268,7 +276,7 @@ impl DueIndex {
         });
 
         let (due_at, key, cause) = stalled.min()?;
-        Some(Stall { due_at, description: format!("{} keeps failing: {cause}", name_of(key)?) })
+        Some(Stall { rank: StallRank::DueAt(due_at), description: format!("{} keeps failing: {cause}", name_of(key)?) })
     }
 }
 

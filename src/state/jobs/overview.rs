@@ -1,12 +1,13 @@
 //! Says why jobs wait, and describes them for `state get`, `status`, metrics and alerts. Does no I/O.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::health::JobCounts;
 use crate::rpc::Rejection;
-use crate::state::data::due::Stall;
+use crate::state::data::due::{Stall, StallRank};
 use crate::state::data::job_table::{JobPhase, StoredJob};
 use crate::state::data::partition::{PartitionState, QuotaUsage};
 use crate::state::data::rows::age_ms;
@@ -128,15 +129,17 @@ impl JobOverview<'_> {
             let obstacle = self.obstacle_for(operation)?;
             let job = &table.all().get(place)?.job;
 
-            Some(Stall { due_at: *due_at, description: format!("{} cannot start: {obstacle}", job.describe()) })
+            Some(Stall {
+                rank: StallRank::DueAt(*due_at),
+                description: format!("{} cannot start: {obstacle}", job.describe()),
+            })
         });
 
-        // These rank after all other stalls, which may be the cause of the crashes, and the longest hold comes first.
         let holds = table.held_back().map(|stored| {
-            let due_at = Time::from_nanos(u64::MAX) - stored.hold.unwrap_or_default();
+            let rank = StallRank::HeldFor(Reverse(stored.hold.unwrap_or_default()));
             let cause = stored.last_error.as_deref().unwrap_or_default();
 
-            Stall { due_at, description: format!("{} is held back, because {cause}", stored.job.describe()) }
+            Stall { rank, description: format!("{} is held back, because {cause}", stored.job.describe()) }
         });
 
         stalls.chain(holds).min()

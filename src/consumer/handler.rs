@@ -35,11 +35,10 @@ impl StreamMessage {
         self.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
-    /// The timestamp in RFC 3339 format.
     #[cfg(feature = "cli")]
-    pub(crate) fn timestamp_text(&self) -> String {
+    pub(crate) fn timestamp_rfc3339(&self) -> humantime::Rfc3339Timestamp {
         let time = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(self.timestamp_nanos);
-        humantime::format_rfc3339_nanos(time).to_string()
+        humantime::format_rfc3339_nanos(time)
     }
 
     pub(super) fn bytes(&self) -> usize {

@@ -3,6 +3,8 @@
 //! Each `push_` function appends fields to an object, with a comma after each.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io::Write;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -19,13 +21,25 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Room for everything but the body.
 const ITEM_OVERHEAD_BYTES: usize = 384;
 
+/// `name` must need no escaping.
+fn push_name(json: &mut Vec<u8>, name: &str) {
+    json.push(b'"');
+    json.extend_from_slice(name.as_bytes());
+    json.extend_from_slice(b"\":");
+}
+
+/// For a string that never needs escaping, which saves a pass over it.
+fn push_plain_text(json: &mut Vec<u8>, name: &str, text: impl Display) -> Result<(), serde_json::Error> {
+    push_name(json, name);
+    write!(json, "\"{text}\",").map_err(serde_json::Error::io)
+}
+
 pub(super) fn push_field(
     json: &mut Vec<u8>,
-    name: &str,
+    name: &'static str,
     value: &(impl Serialize + ?Sized),
 ) -> Result<(), serde_json::Error> {
-    serde_json::to_writer(&mut *json, name)?;
-    json.push(b':');
+    push_name(json, name);
     serde_json::to_writer(&mut *json, value)?;
     json.push(b',');
 
@@ -40,7 +54,7 @@ pub(super) fn push_message(json: &mut Vec<u8>, message: &StreamMessage) -> Resul
 
     push_field(json, "subject", &message.subject)?;
     push_field(json, "sequence", &message.sequence)?;
-    push_field(json, "timestamp", &message.timestamp_text())?;
+    push_plain_text(json, "timestamp", message.timestamp_rfc3339())?;
     push_field(json, "headers", &headers)?;
     push_body(json, &message.payload)
 }
@@ -50,14 +64,14 @@ pub(super) fn push_body(json: &mut Vec<u8>, payload: &[u8]) -> Result<(), serde_
 }
 
 /// A payload that is not JSON goes into the field `<name>_base64`.
-pub(super) fn push_payload(json: &mut Vec<u8>, name: &str, payload: &[u8]) -> Result<(), serde_json::Error> {
+pub(super) fn push_payload(json: &mut Vec<u8>, name: &'static str, payload: &[u8]) -> Result<(), serde_json::Error> {
     if payload.is_empty() {
         return push_field(json, name, &());
     }
 
     match serde_json::from_slice::<&RawValue>(without_byte_order_mark(payload)) {
         Ok(body) => push_field(json, name, body),
-        Err(_) => push_field(json, &[name, "_base64"].concat(), &BASE64.encode(payload)),
+        Err(_) => push_plain_text(json, &[name, "_base64"].concat(), BASE64.encode(payload)),
     }
 }
 
@@ -79,14 +93,15 @@ pub(super) fn declared_batch_size(field: &Value) -> Result<usize, String> {
 
 /// An item of a batch for a worker without `--state`.
 pub(super) fn encode_item(grant: &Grant, message: &StreamMessage) -> Result<Bytes, serde_json::Error> {
-    let mut json = Vec::with_capacity(ITEM_OVERHEAD_BYTES + message.payload.len());
+    // Base64 takes four bytes for three.
+    let mut json = Vec::with_capacity(ITEM_OVERHEAD_BYTES + message.payload.len() / 3 * 4);
     json.push(b'{');
 
     push_field(&mut json, "key", &message.key)?;
     push_field(&mut json, "attempt", &message.attempt)?;
     push_field(&mut json, "partition", &grant.partition)?;
     push_field(&mut json, "epoch", &grant.epoch())?;
-    push_field(&mut json, "token", &format_args!("{}", grant.token))?;
+    push_plain_text(&mut json, "token", &grant.token)?;
     push_message(&mut json, message)?;
 
     json.pop();
@@ -96,7 +111,18 @@ pub(super) fn encode_item(grant: &Grant, message: &StreamMessage) -> Result<Byte
 }
 
 pub(super) fn encode_batch(items: &[BatchItem]) -> Bytes {
-    let items = Vec::from_iter(items.iter().map(|item| &item.json[..]));
+    let items_bytes: usize = items.iter().map(|item| item.json.len() + ",".len()).sum();
+    let mut json = Vec::with_capacity(items_bytes + "[]".len());
+    json.push(b'[');
 
-    [&b"["[..], &items.join(&b','), b"]"].concat().into()
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 {
+            json.push(b',');
+        }
+
+        json.extend_from_slice(&item.json);
+    }
+
+    json.push(b']');
+    json.into()
 }

@@ -48,7 +48,7 @@ impl WorkerHandler {
             .header(KEY_HEADER, escape(&message.key))
             .header("ring-subject", escape(&message.subject))
             .header("ring-sequence", message.sequence)
-            .header("ring-timestamp", message.timestamp_text())
+            .header("ring-timestamp", message.timestamp_rfc3339().to_string())
             .header("ring-attempt", message.attempt)
             .header("ring-headers", Vec::from_iter(headers).join("&"))
     }

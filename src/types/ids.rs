@@ -424,7 +424,7 @@ impl Incarnation {
 
 impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.token())
+        write!(f, "{}-{}", self.start, self.id.simple())
     }
 }
 

@@ -77,7 +77,8 @@ spec:
           ports: [{ name: http, containerPort: 8080 }]
           env:
             - { name: NATS_RING_NODE, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            # Kubernetes 1.35 and later copy this label from the machine to the pod. Without it, the node has no zone.
+            # Kubernetes 1.35 and later copy this label from the machine to the pod. On older versions, replace the
+            # fieldPath with spec.nodeName, or pods on one machine may hold all replicas of a partition.
             - name: NATS_RING_ZONE
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
             - name: NATS_RING_NATS

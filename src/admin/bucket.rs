@@ -16,11 +16,14 @@ use futures::stream::BoxStream;
 
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use crate::connect::Connection;
 use crate::coord::nats::bucket_name;
 use crate::coord::{
     ApprovedDrains, Entry, LeaseState, Revision, Store, WatchItem, WatchScope, WatchStream, exclusive_kind_in,
 };
 use crate::types::{NodeName, RingName};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The merged items of the ring watch and the lease watch.
 pub(super) type BucketChanges = BoxStream<'static, WatchItem>;
@@ -31,18 +34,36 @@ pub(super) struct RingBucket {
     pub(super) ring: RingName,
     pub(super) store: Arc<dyn Store>,
     pub(super) timeout: Duration,
+    /// `None` for a store in memory.
+    pub(super) connection: Option<Connection>,
 }
 
 impl RingBucket {
-    /// Runs `work` under the command timeout.
-    async fn run_with_timeout<T>(
-        &self,
-        operation: &str,
-        work: impl Future<Output = Result<T, AdminError>>,
-    ) -> Result<T, AdminError> {
+    /// Runs `read` under the command timeout, and repeats it while a cluster may be electing a leader.
+    async fn run_with_timeout<T, F>(&self, operation: &str, read: impl Fn() -> F) -> Result<T, AdminError>
+    where
+        F: Future<Output = Result<T, AdminError>>,
+    {
         let limit = self.timeout;
-        let timed_out = |_| AdminError::Timeout { what: operation.to_owned(), limit };
-        tokio::time::timeout(limit, work).await.map_err(timed_out)?
+        let mut failure = AdminError::Timeout { what: operation.to_owned(), limit };
+
+        let attempts = async {
+            loop {
+                match read().await {
+                    Err(error @ AdminError::Store(_)) if self.may_be_electing() => failure = error,
+                    result => return result,
+                }
+
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+
+        let result = tokio::time::timeout(limit, attempts).await;
+        result.unwrap_or(Err(failure))
+    }
+
+    fn may_be_electing(&self) -> bool {
+        self.connection.as_ref().is_some_and(Connection::may_be_electing)
     }
 
     /// Reads the current state.
@@ -52,7 +73,7 @@ impl RingBucket {
     }
 
     pub(super) async fn read_exclusive_kind(&self) -> Result<Option<String>, AdminError> {
-        let read = async { self.store.meta().await.map_err(|error| AdminError::Store(error.to_string())) };
+        let read = || async { self.store.meta().await.map_err(|error| AdminError::Store(error.to_string())) };
         let entry = self.run_with_timeout("reading the ring's metadata", read).await?;
 
         Ok(entry.and_then(|entry| exclusive_kind_in(&entry.value?)))
@@ -60,13 +81,13 @@ impl RingBucket {
 
     pub(super) async fn read_approved_drains(&self) -> Result<ApprovedDrains, AdminError> {
         let read =
-            async { ApprovedDrains::read(&*self.store).await.map_err(|error| AdminError::Store(error.to_string())) };
+            || async { ApprovedDrains::read(&*self.store).await.map_err(|error| AdminError::Store(error.to_string())) };
         self.run_with_timeout("reading the ring's metadata", read).await
     }
 
     /// Reads the current state and returns it with a stream of later changes.
     pub(super) async fn read_and_watch(&self) -> Result<(BucketView, BucketChanges), AdminError> {
-        self.run_with_timeout("reading the ring's metadata", async {
+        self.run_with_timeout("reading the ring's metadata", || async {
             let mut view = BucketView::default();
             let ring = self.start_watch(WatchScope::Ring, &mut view).await?;
             let leases = self.start_watch(WatchScope::AllLeases, &mut view).await?;

@@ -310,6 +310,7 @@ mod tests {
             ring: RingName::new("ring").unwrap(),
             store: Arc::new(store),
             timeout: Duration::from_secs(10),
+            connection: None,
         };
 
         let mut view = BucketView::default();

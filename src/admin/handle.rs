@@ -12,6 +12,8 @@ use super::node_reports::{self, NodeReports};
 use super::types::{ConfigChange, DrainOptions, DrainSteps, Overview, Preview, Reason, RingEvents, Safety};
 use super::{drain, events, forget, overview, preview, safety};
 use crate::connect::Connection;
+#[cfg(feature = "cli")]
+use crate::coord::MemberFacts;
 use crate::coord::nats::{NatsStore, bucket_name, bucket_probe};
 use crate::coord::{AnsweringStream, Store};
 use crate::rpc::nats::NatsBus;
@@ -60,14 +62,24 @@ impl Admin {
     /// # Errors
     /// [`AdminError::NoRing`] if the ring does not exist.
     pub async fn open(connection: &Connection, ring: &RingName) -> Result<Self, AdminError> {
+        Self::open_with_timeout(connection, ring, DEFAULT_TIMEOUT).await
+    }
+
+    /// Like `open`, with a command timeout that also applies to the first read.
+    pub(crate) async fn open_with_timeout(
+        connection: &Connection,
+        ring: &RingName,
+        timeout: Duration,
+    ) -> Result<Self, AdminError> {
         let found = NatsStore::find(connection, ring).await.map_err(|error| AdminError::Store(error.to_string()))?;
         let no_ring = || AdminError::NoRing { ring: ring.clone(), bucket: bucket_name(ring), what: "does not exist" };
         let store = Arc::new(found.ok_or_else(no_ring)?);
 
         let monitor = ConnectivityMonitor::spawn_for_client(connection, ring, bucket_probe(connection, ring), Operator);
-        let admin = Self::over(ring.clone(), store, Arc::new(NatsBus::new(connection.clone()))).await?;
+        let bucket = RingBucket { ring: ring.clone(), store, timeout, connection: Some(connection.clone()) };
+        bucket.read().await?;
 
-        Ok(Self { _monitor: monitor.map(Arc::new), ..admin })
+        Ok(Self { bucket, bus: Arc::new(NatsBus::new(connection.clone())), _monitor: monitor.map(Arc::new) })
     }
 
     /// Like `open`, but over any store and bus.
@@ -76,12 +88,13 @@ impl Admin {
     /// [`AdminError::NoRing`] if no node has ever started in this store.
     #[doc(hidden)]
     pub async fn over(ring: RingName, store: Arc<dyn Store>, bus: Arc<dyn Bus>) -> Result<Self, AdminError> {
-        let bucket = RingBucket { ring, store, timeout: DEFAULT_TIMEOUT };
+        let bucket = RingBucket { ring, store, timeout: DEFAULT_TIMEOUT, connection: None };
         bucket.read().await?;
         Ok(Self { bucket, bus, _monitor: None })
     }
 
-    /// Sets the command timeout (default 10 s). Time spent observing leases or watching a drain is not counted.
+    /// Sets the command timeout (default 10 s). Time spent observing leases or watching a drain is not counted. In a
+    /// cluster, a read that fails is repeated for this long, because the servers may be electing a leader.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.bucket.timeout = timeout;
@@ -384,16 +397,28 @@ impl Admin {
 }
 
 #[cfg(feature = "cli")]
+pub(crate) struct RingDetails {
+    /// The owned partitions that have too few in-sync replicas for the ring's consistency level.
+    pub(crate) below_consistency: usize,
+    /// The live ones.
+    pub(crate) members: Vec<(NodeName, MemberFacts)>,
+}
+
+#[cfg(feature = "cli")]
 impl Admin {
-    /// Counts the owned partitions that have too few in-sync replicas for the ring's consistency level.
-    pub(crate) async fn below_consistency(&self) -> Result<usize, AdminError> {
-        Ok(overview::below_consistency(&self.bucket.read().await?))
+    /// Reads what `status` needs beyond the overview.
+    pub(crate) async fn details(&self) -> Result<RingDetails, AdminError> {
+        let view = self.bucket.read().await?;
+        let live = view.live_members().into_iter().map(|member| member.id.node);
+        let with_facts = live.filter_map(|node| Some((node.clone(), MemberFacts::of(view.members.get(&node)?))));
+
+        Ok(RingDetails { below_consistency: overview::below_consistency(&view), members: with_facts.collect() })
     }
 
     /// The labels that the services of all members announce.
     pub(crate) async fn service_labels(&self) -> Result<Vec<String>, AdminError> {
         let view = self.bucket.read().await?;
-        let facts = view.members.values().map(crate::coord::MemberFacts::of);
+        let facts = view.members.values().map(MemberFacts::of);
 
         Ok(facts.flat_map(|facts| facts.service_labels).collect())
     }

@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 use super::error::ClientError;
 use super::parts::ClientParts;
 use super::routing::Routing;
-use crate::connect::{Connection, Nats};
+use crate::connect::{Connection, Nats, despite_elections};
 use crate::coord::nats::{NatsStore, bucket_probe};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{CallError, CallOptions, Caller, ConnectivityMonitor, OneCall, Reply, Resend, Route, RoutedCall};
@@ -66,7 +66,17 @@ impl RingClient {
             Nats::Shared(connections) => connections.data().clone(),
         };
 
-        let found = NatsStore::find(&connection, &ring).await;
+        Self::connect_over(&connection, &ring).await
+    }
+
+    pub(crate) async fn connect_over(connection: &Connection, ring: &RingName) -> Result<Self, ClientError> {
+        let connect = || Self::connect_once(connection, ring.clone());
+
+        despite_elections(connection, connect, |error| matches!(error, ClientError::Store { .. })).await
+    }
+
+    async fn connect_once(connection: &Connection, ring: RingName) -> Result<Self, ClientError> {
+        let found = NatsStore::find(connection, &ring).await;
         let store = found
             .map_err(|error| ClientError::Store { ring: ring.clone(), reason: error.to_string() })?
             .ok_or_else(|| ClientError::no_such_ring(&ring))?;
@@ -79,7 +89,7 @@ impl RingClient {
             chance: RandomSource::real(),
         };
 
-        Self::start_on(parts, Some(&connection)).await
+        Self::start_on(parts, Some(connection)).await
     }
 
     /// Creates a client from its dependencies. Returns once the partition owners are loaded.

@@ -21,6 +21,7 @@
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 
 mod connection;
+mod elections;
 mod link;
 mod listener;
 mod options;
@@ -35,6 +36,9 @@ mod stream_transport;
 pub use async_nats;
 pub use connection::Connection;
 pub(crate) use connection::Traffic;
+#[cfg(feature = "cli")]
+pub(crate) use elections::ELECTION_TIMEOUT;
+pub(crate) use elections::despite_elections;
 #[cfg(feature = "cli")]
 pub(crate) use link::{DeniedSubject, watch_denials};
 pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription, backlog_time_after};

@@ -12,6 +12,8 @@ mod activity;
 mod alert;
 mod consumer_report;
 mod degradation;
+#[cfg(feature = "http")]
+mod durability;
 mod history;
 mod job_counts;
 mod meter;
@@ -28,6 +30,8 @@ pub(crate) use alert::{AlertChange, AlertTracker};
 pub use consumer_report::ConsumerReport;
 pub use degradation::DEGRADED_ABOVE;
 pub(crate) use degradation::Degradation;
+#[cfg(feature = "http")]
+pub(crate) use durability::{Durability, Storage};
 pub(crate) use history::SAMPLE_INTERVAL;
 pub use job_counts::JobCounts;
 pub(crate) use meter::Meter;

@@ -192,7 +192,7 @@ impl HealthEvidence<'_> {
 }
 
 /// `a, b and c`, or `None` without nodes.
-fn listed<'a>(nodes: impl IntoIterator<Item = &'a NodeName>) -> Option<String> {
+pub(super) fn listed<'a>(nodes: impl IntoIterator<Item = &'a NodeName>) -> Option<String> {
     let names = Vec::from_iter(nodes.into_iter().map(NodeName::as_str));
     if names.len() > NAMED_NODES_MAX {
         return Some(format!("{} and {} more", names[..NAMED_NODES_MAX].join(", "), names.len() - NAMED_NODES_MAX));

@@ -52,6 +52,8 @@ pub(crate) struct StateSettings {
     pub(crate) publish: Vec<String>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) sync: bool,
+    /// Whether the ring is for development, and needs no warning about a missing data directory.
+    pub(crate) is_temporary: bool,
     /// For each of timers, sends and job results.
     pub(crate) background_concurrency: usize,
     /// For all of them together.
@@ -71,6 +73,7 @@ impl Default for StateSettings {
             publish: Vec::new(),
             data_dir: None,
             sync: false,
+            is_temporary: false,
             background_concurrency: DEFAULT_BACKGROUND_CONCURRENCY,
             shared_concurrency: usize::MAX,
             forward_headers: Vec::new(),
@@ -179,7 +182,8 @@ impl<H: StateHandler> Stateful<H> {
     }
 
     /// Keeps a write-ahead log and snapshots in this directory, so that the state survives a restart of all nodes. A
-    /// new ring then waits for lost partitions instead of starting them empty. None by default.
+    /// new ring then waits for lost partitions instead of starting them empty. None by default, and the node then logs a
+    /// warning when it starts.
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.settings.data_dir = Some(directory.into());
         self
@@ -351,6 +355,13 @@ impl StateSettings {
 
         let service = self.build_service(handler, facts)?;
         let publisher = JetStreamSink::new(StreamClient::new(nats.data()), self.publish.clone());
+
+        if !node.has_data_dir() && !self.is_temporary {
+            tracing::warn!(
+                "this node keeps state only in memory, so stopping all nodes loses it: for production, give every node \
+                 a data directory (--data-dir)"
+            );
+        }
 
         Ok(AssembledNode { node, service, publisher })
     }

@@ -106,6 +106,8 @@ pub use handler::StateHandler;
 pub use inspection::{KeyPage, KeyState, KeySummary};
 pub use jobs::api::{JobAttempt, JobError, JobResult, NewJob, PendingJob};
 pub use report::{EventKind, JobReport, JobStage, KeyReport, TurnSummary, WaitingWork};
+#[cfg(feature = "http")]
+pub(crate) use service::storage_of;
 pub use turn::Turn;
 pub use watch::event::ReplyEvent;
 pub use watch::hub::ReplyStream;

@@ -36,10 +36,27 @@ use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version};
 pub(crate) const STATE_KIND: &str = "state";
 /// Followed by the member's quota in bytes.
 const QUOTA_LABEL: &str = "state-quota-";
+/// Announced by a member whose replies wait until the logs are synced.
+const SYNC_LABEL: &str = "state-sync";
 /// How long a handoff waits for the disk on behalf of replies that are still pending.
 const RELEASE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a handoff waits for the messages that are being published. Calls are parked meanwhile.
 const RELEASE_PUBLISH_TIMEOUT: Duration = RELEASE_ACK_TIMEOUT.saturating_add(Duration::from_secs(1));
+
+/// How a member with these service labels keeps its state. `None` if it is not a stateful node.
+#[cfg(feature = "http")]
+pub(crate) fn storage_of(labels: &[String], has_write_ahead_log: bool) -> Option<crate::health::Storage> {
+    use crate::health::Storage;
+
+    let is_stateful = labels.iter().any(|label| label.starts_with(QUOTA_LABEL));
+    let syncs = labels.iter().any(|label| label == SYNC_LABEL);
+
+    is_stateful.then_some(match (has_write_ahead_log, syncs) {
+        (false, _) => Storage::Memory,
+        (true, false) => Storage::Log,
+        (true, true) => Storage::SyncedLog,
+    })
+}
 
 pub(crate) struct StateService {
     pub(super) executor: TurnExecutor,
@@ -314,6 +331,10 @@ impl MembershipHooks for StateService {
         let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)];
         labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS, JOBS].map(str::to_owned));
         labels.extend(self.settings_label.clone());
+
+        if self.executor.commit_rule == CommitRule::Synced {
+            labels.push(SYNC_LABEL.to_owned());
+        }
 
         labels
     }

@@ -9,6 +9,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Stop, one_line};
 use crate::cli::common::signals::Signals;
+use crate::connect::{Connection, despite_elections};
 use crate::journal::{Journal, JournalEntry, JournalQuery};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, KeyHash, PartitionCount};
@@ -84,10 +85,11 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let mut query = args.query().await?;
     let mut output = args.client.output();
-    let journal = Journal::of(&args.client.connect().await?, &args.client.platform);
+    let nats = args.client.connect().await?;
+    let journal = Journal::of(&nats, &args.client.platform);
 
     let print_entries = async {
-        if write_all(&journal, &mut query, &mut output).await? == 0 && !output.json {
+        if write_all(&nats, &journal, &mut query, &mut output).await? == 0 && !output.json {
             eprintln!(
                 "nats-ring: no journal entry matches: use an earlier --since, or remove filters (--type, --node, \
                  --partition, --key)"
@@ -101,7 +103,7 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
         loop {
             tokio::time::sleep(FOLLOW_INTERVAL).await;
 
-            match write_all(&journal, &mut query, &mut output).await {
+            match write_all(&nats, &journal, &mut query, &mut output).await {
                 // NATS may restart, or the stream may be recreated, while following.
                 Err(Stop::Failed(CliError { code: Code::Nats | Code::NotFound, .. })) => {}
                 result => _ = result?,
@@ -117,11 +119,19 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
 
 /// Prints all matching entries and returns their number. Advances the query past them by time, which stays valid if the
 /// stream is recreated.
-async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> CommandResult<usize> {
+async fn write_all(
+    nats: &Connection,
+    journal: &Journal,
+    query: &mut JournalQuery,
+    output: &mut Output,
+) -> CommandResult<usize> {
     let mut next = query.clone();
     let mut written = 0;
     loop {
-        let page = journal.read(&next).await.map_err(to_cli_error)?;
+        let read = || journal.read(&next);
+        let page = despite_elections(nats, read, |error| error.code == ErrorCode::Unavailable.as_str()).await;
+        let page = page.map_err(to_cli_error)?;
+
         for entry in &page.entries {
             if output.json { output.document(entry) } else { output.line(&one_line(&line(entry))) }?;
         }

@@ -20,7 +20,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::status_text;
 use crate::consumer::StreamStatus;
-use crate::health::{HealthStatus, HealthVerdict, JobCounts, NodeLoad};
+use crate::health::{Durability, HealthStatus, HealthVerdict, JobCounts, NodeLoad};
 use crate::types::NodeName;
 
 pub(in crate::cli) const STATUS_EXAMPLES: &str = "\
@@ -130,6 +130,9 @@ struct StatusReport<'a> {
     consumer: Option<StreamLag>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stored_stream: Option<&'a StreamStatus>,
+    /// What the state of a stateful ring survives.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    durability: Option<&'a Durability>,
     /// By operation.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     jobs: BTreeMap<&'a str, JobCounts>,
@@ -181,6 +184,7 @@ impl<'a> StatusReport<'a> {
             warnings: &overview.warnings,
             consumer: StreamLag::new(survey),
             stored_stream: survey.stored_stream.as_ref(),
+            durability: survey.durability.as_ref(),
             jobs: jobs::totals(survey),
             reports,
             may_query_nodes: survey.may_query_nodes,
@@ -220,6 +224,9 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
     let mut table = Table::default();
     table.row(vec!["partitions".into(), describe_partitions(summary).into()]);
     table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
+    if let Some(durability) = summary.durability {
+        table.row(vec!["durability".into(), durability.to_string().into()]);
+    }
     for reservation in summary.reservations {
         table.row(vec!["reserved".into(), describe_reservation(reservation).into()]);
     }
@@ -618,6 +625,7 @@ mod tests {
             reports: NodeReports::default(),
             health: crate::health::Health::default(),
             below_consistency: 0,
+            durability: None,
             stored_stream: None,
             request_failures: Vec::new(),
         }

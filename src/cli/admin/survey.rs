@@ -6,16 +6,22 @@ use std::time::Duration;
 
 use super::alerts;
 use super::reachability::{move_to_node, unreachable_nodes};
-use crate::admin::{Admin, NodeOverview, NodeReports, NodeState, Overview, OwnershipState, PartitionOverview};
+use crate::admin::{
+    Admin, ConfigView, NodeOverview, NodeReports, NodeState, Overview, OwnershipState, PartitionOverview,
+};
 use crate::cache::CacheService;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::denial::has_denial;
 use crate::cli::common::exit::CliError;
 use crate::connect::{ConnectError, Connection};
 use crate::consumer::StreamStatus;
-use crate::health::{AlertKind, ConsumerReport, Health, HealthEvidence, HealthVerdict, NodeLoad, expected_replicas};
+use crate::coord::MemberFacts;
+use crate::health::{
+    AlertKind, ConsumerReport, Durability, Health, HealthEvidence, HealthVerdict, NodeLoad, expected_replicas,
+};
 use crate::http::front::queries;
-use crate::types::{CollectByInsertion, Consistency, NodeName};
+use crate::state::storage_of;
+use crate::types::{CollectByInsertion, Consistency, NodeName, ReplicationSettings};
 
 /// How long to watch lease renewals when no owner responds. A node is suspect after half a lease without a renewal, so
 /// this suffices for leases of up to twice this duration.
@@ -31,6 +37,8 @@ pub(super) struct RingSurvey {
     pub(super) health: Health,
     /// Partitions that have an owner, but too few in-sync replicas for the ring's consistency level.
     pub(super) below_consistency: usize,
+    /// `None` unless the ring has a live stateful node.
+    pub(super) durability: Option<Durability>,
     /// A stream that captures the ring's subjects, and the owners that do not respond.
     pub(super) request_failures: Vec<String>,
     /// The progress in a consumed stream, if no node is running to report it.
@@ -40,7 +48,7 @@ pub(super) struct RingSurvey {
 impl RingSurvey {
     /// Watches lease renewals for up to `observe`.
     pub(super) async fn take(client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
-        let surveyed = match Connection::open(&client.connect_options()?).await {
+        let surveyed = match client.open_connection(&client.connect_options()?).await {
             Ok(connection) => Self::query(&connection, client, observe).await,
             // Querying a node would only wait for NATS a second time.
             Err(error @ ConnectError::Unreachable { .. }) => return Err(error.into()),
@@ -54,7 +62,7 @@ impl RingSurvey {
     }
 
     async fn query(connection: &Connection, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
-        let admin = Admin::open(connection, &client.platform).await?.with_timeout(client.timeout());
+        let admin = client.admin_over(connection).await?;
         let mut survey = Self::query_once(&admin, connection, client, observe).await?;
 
         // The fault may lie with this command's own server.
@@ -110,9 +118,11 @@ impl RingSurvey {
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
         overview.warnings.extend_from_slice(&request_failures);
 
+        let details = admin.details().await?;
+        let durability = durability_of(&overview, &details.members);
         let below_consistency = match overview.config.consistency {
             Consistency::Eventual => 0,
-            Consistency::Quorum | Consistency::Strong => admin.below_consistency().await?,
+            Consistency::Quorum | Consistency::Strong => details.below_consistency,
         };
 
         Ok(Self {
@@ -121,6 +131,7 @@ impl RingSurvey {
             may_query_nodes,
             health,
             below_consistency,
+            durability,
             request_failures,
             stored_stream: None,
         })
@@ -201,4 +212,16 @@ impl RingSurvey {
         let partitions = self.overview.partitions.iter();
         partitions.filter(|partition| partition.under_replicated || partition.replicas.len() < expected).count()
     }
+}
+
+fn durability_of(overview: &Overview, members: &[(NodeName, MemberFacts)]) -> Option<Durability> {
+    let ConfigView { replicas, consistency, on_loss, .. } = overview.config;
+    let fewest_replicas = overview.partitions.iter().map(|partition| partition.replicas.len()).min()?;
+
+    let mut nodes = Vec::new();
+    for (node, facts) in members {
+        nodes.push((node.clone(), storage_of(&facts.service_labels, facts.has_write_ahead_log)?));
+    }
+
+    Durability::of(&nodes, ReplicationSettings { replicas, consistency, on_loss }, fewest_replicas)
 }

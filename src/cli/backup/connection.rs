@@ -7,7 +7,6 @@ use uuid::Uuid;
 
 use super::format::framing::RingKind;
 use super::pacing::RequestPacing;
-use crate::admin::Admin;
 use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
@@ -34,7 +33,7 @@ pub(super) struct RingConnection {
 impl RingConnection {
     pub(super) async fn open(client: &ClientArgs) -> Result<Self, CliError> {
         let nats = client.connect().await?;
-        let admin = Admin::open(&nats, &client.platform).await?.with_timeout(client.timeout());
+        let admin = client.admin_over(&nats).await?;
 
         let kind = match admin.exclusive_kind().await?.as_deref() {
             None => RingKind::Cache,

@@ -25,9 +25,9 @@ use super::setting_flags::{SettingArgs, connection_flags, described_flags};
 use super::status_text::while_suspended;
 use crate::admin::Admin;
 use crate::cache::table::find;
-use crate::client::{ClientError, RingClient};
+use crate::client::RingClient;
 use crate::config::{ConfigError, NatsConfig, ResolvedSettings, parse, resolve_for_command};
-use crate::connect::{ConnectOptions, Connection, Probe};
+use crate::connect::{ConnectError, ConnectOptions, Connection, ELECTION_TIMEOUT, Probe};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
 use crate::rpc::{
@@ -38,6 +38,8 @@ use crate::types::{ErrorCode, Executed, NOT_EXECUTED, NodeName, RandomSource, Re
 
 /// Default for `--timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than a failure takes outside a cluster.
+const SILENT_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Tells a node how long to wait for an owner, in milliseconds.
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
 /// How long to wait for a response before sending a second attempt.
@@ -57,7 +59,7 @@ struct ClientFlags {
     /// Print JSON, one document per line
     #[arg(long)]
     json: bool,
-    /// Timeout for connecting and for each response, such as 500ms [default: 5s]
+    /// Timeout for connecting and for each response, such as 500ms [default: 5s, or 30s for JetStream in a cluster]
     #[arg(long, value_name = "DURATION", value_parser = crate::types::parse_duration)]
     timeout: Option<Duration>,
     /// When to use colour; auto means on a terminal unless NO_COLOR is set
@@ -123,7 +125,26 @@ impl ClientArgs {
 
     /// Connects to NATS.
     pub(in crate::cli) async fn connect(&self) -> Result<Connection, CliError> {
-        Ok(Connection::open(&self.connect_options()?).await?)
+        Ok(self.open_connection(&self.connect_options()?).await?)
+    }
+
+    /// Without `--timeout`, the command outlasts an election.
+    pub(in crate::cli) async fn open_connection(&self, options: &ConnectOptions) -> Result<Connection, ConnectError> {
+        if self.timeout.is_some() {
+            return Connection::open(options).await;
+        }
+
+        let explain_wait = async {
+            tokio::time::sleep(SILENT_WAIT_MAX).await;
+            print_warning(&format!("waiting up to {ELECTION_TIMEOUT:?} for JetStream; --timeout shortens the wait"));
+
+            std::future::pending().await
+        };
+
+        tokio::select! {
+            result = Connection::open_patiently(options, ELECTION_TIMEOUT) => result,
+            never = explain_wait => never,
+        }
     }
 
     /// Connects without requiring JetStream, because nodes can respond while it is unavailable.
@@ -133,16 +154,18 @@ impl ClientArgs {
 
     /// Opens the ring's admin interface.
     pub(in crate::cli) async fn admin(&self) -> Result<Admin, CliError> {
-        let admin = Admin::open(&self.connect().await?, &self.platform).await?;
-        Ok(admin.with_timeout(self.timeout()))
+        self.admin_over(&self.connect().await?).await
+    }
+
+    pub(in crate::cli) async fn admin_over(&self, connection: &Connection) -> Result<Admin, CliError> {
+        Ok(Admin::open_with_timeout(connection, &self.platform, connection.jetstream_timeout()).await?)
     }
 
     /// Connects a client that sends each call directly to the key's owner.
     pub(in crate::cli) async fn ring_client(&self) -> Result<RingClient, CliError> {
-        RingClient::connect(self.connect_options()?, self.platform.clone()).await.map_err(|error| match error {
-            ClientError::Connect(error) => error.into(),
-            error => CliError::new(Code::NoRing, error.to_string()),
-        })
+        let client = RingClient::connect_over(&self.connect().await?, &self.platform).await;
+
+        client.map_err(|error| CliError::new(Code::NoRing, error.to_string()))
     }
 
     /// Opens a core NATS bus.
@@ -194,8 +217,8 @@ impl ClientArgs {
         let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
         let request = Message { payload: Bytes::from(body), ..request };
 
-        // A command on a key is cheap, and should reach the next owner soon. A query can be slow on a healthy ring.
-        let backoff_factor = if find(operation).is_ok() { 1 } else { 2 };
+        // A cheap request should reach the next owner soon. A query of all partitions can be slow on a healthy ring.
+        let backoff_factor = if find(operation).is_ok() || operation == "alerts" { 1 } else { 2 };
         let send = || send_with_retries(&bus, request.clone(), timeout, backoff_factor);
         let mut response = tokio::select! {
             response = Box::pin(self.send_on_any_server(&connection, send)) => response,
@@ -218,7 +241,7 @@ impl ClientArgs {
             let _ = tokio::time::timeout(timeout, poll_until_loaded).await;
         }
 
-        let is_read_only = matches!(operation, "keys" | "count" | "hot" | "stats")
+        let is_read_only = matches!(operation, "keys" | "count" | "hot" | "stats" | "alerts")
             || find(operation).is_ok_and(|spec| spec.is_read_only);
         parse_response(operation, response.map_err(|error| self.no_response_failure(&error, is_read_only))?)
     }

@@ -124,7 +124,9 @@ fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path)
 
     if let Some(worker_command) = &launch.worker_command {
         let worker_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        command.args(["--state", "--worker", &format!("http://{worker_address}"), "--"]).args(worker_command);
+        command
+            .args(["--state", "--temporary", "--worker", &format!("http://{worker_address}"), "--"])
+            .args(worker_command);
     }
 
     for variable in &launch.env_to_remove {

@@ -75,6 +75,14 @@ pub(super) fn run_node<R: NodeRole>(
     }
 
     variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+
+    // Kubernetes leaves the variable empty if the pod lacks the label that it refers to.
+    if config.zone.is_none() && std::env::var_os("NATS_RING_ZONE").is_some() {
+        tracing::warn!(
+            "NATS_RING_ZONE is empty, so nodes on one machine may hold all replicas of a partition: set it to the \
+             zone, or else to the machine's name (spec.nodeName on Kubernetes before 1.35)"
+        );
+    }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
 
     if let Some(threads) = R::THREADS

@@ -28,6 +28,9 @@ pub(in crate::cli) struct SidecarArgs {
     pub(super) command: Vec<OsString>,
     #[command(flatten)]
     pub(super) node: ServeArgs,
+    /// For `dev`: do not warn if there is no --data-dir
+    #[arg(long, hide = true)]
+    pub(super) temporary: bool,
 }
 
 fn adapt_node_flag(flag: Arg) -> Arg {

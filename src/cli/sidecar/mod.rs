@@ -24,7 +24,9 @@ pub(super) fn run(
     let settings = args.node.resolve()?;
     let mut sidecar = SidecarConfig::new(&settings)?;
 
-    if let Some(state) = sidecar.state.take() {
+    if let Some(mut state) = sidecar.state.take() {
+        state.is_temporary = args.temporary;
+
         let container = if args.command.is_empty() { ContainerUse::Node } else { ContainerUse::NodeAndWorker };
 
         let start = async |config: &_, extended, address| {

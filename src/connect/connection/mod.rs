@@ -14,7 +14,7 @@ mod server_change;
 mod startup;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_nats::Client;
@@ -74,6 +74,8 @@ struct ConnectionInner {
     payload_limit: PayloadLimit,
     payload_limit_outdated: Arc<Notify>,
     clustered: bool,
+    /// Replaces the startup timeout in the waits for JetStream.
+    jetstream_timeout: OnceLock<Duration>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -96,6 +98,23 @@ impl Connection {
         let connection = Self::open_core(options).await?;
         connection.wait_for_jetstream(started).await?;
 
+        Ok(connection)
+    }
+
+    /// Like `open`, but waits for the JetStream of a cluster for `cluster_timeout`, now and later.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn open_patiently(
+        options: &ConnectOptions,
+        cluster_timeout: Duration,
+    ) -> Result<Self, ConnectError> {
+        let started = Instant::now();
+        let connection = Self::open_core(options).await?;
+
+        if connection.is_clustered() {
+            connection.inner.jetstream_timeout.get_or_init(|| cluster_timeout);
+        }
+
+        connection.wait_for_jetstream(started).await?;
         Ok(connection)
     }
 
@@ -178,6 +197,7 @@ impl Connection {
             inbox: inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?,
             link: LinkMonitor::start(client.clone(), Arc::clone(&events)),
             clustered: server.cluster.is_some() || resolved.as_ref().is_some_and(|resolved| resolved.domain.is_some()),
+            jetstream_timeout: OnceLock::new(),
             client,
             events,
             resolved,
@@ -210,7 +230,7 @@ impl Connection {
         };
 
         let domain = self.configured_domain();
-        let max_wait = self.startup_timeout();
+        let max_wait = self.jetstream_timeout();
         let check = || check_jetstream(self.client(), &self.inner.events, &servers, domain, max_wait, started);
 
         self.on_server_that_answers(&self.jetstream_probe("INFO", is_account_info), check).await
@@ -322,6 +342,19 @@ impl Connection {
     /// How long the caller allowed for the server to become available at startup.
     pub(crate) fn startup_timeout(&self) -> Duration {
         self.resolved_options().map_or(SUPPLIED_CLIENT_WAIT, |resolved| resolved.options.wait)
+    }
+
+    /// How long a client waits for JetStream to work.
+    pub(crate) fn jetstream_timeout(&self) -> Duration {
+        self.inner.jetstream_timeout.get().copied().unwrap_or_else(|| self.startup_timeout())
+    }
+
+    /// Whether a failure of JetStream may end by itself. A request for a bucket that NATS has denied fails in the same
+    /// way as one that gets no response.
+    pub(crate) fn may_be_electing(&self) -> bool {
+        let is_denied = self.inner.events.permissions_violation().is_some_and(|reason| reason.contains("KV_"));
+
+        self.is_clustered() && !is_denied
     }
 
     pub(crate) fn client(&self) -> &Client {

@@ -193,6 +193,13 @@ where
 
     if results.iter().any(|result| matches!(result, Err(ScoutFailure::Full))) {
         *last_full_at() = Some(Instant::now());
+
+        if !is_near_limit {
+            tracing::warn!(
+                "NATS has reached a connection limit, so a probe of its servers failed and may have disconnected other \
+                 clients: raise max_connections, to leave room for one more connection per server and process"
+            );
+        }
     }
 
     let is_rejected = results.iter().any(|result| matches!(result, Err(ScoutFailure::Rejected | ScoutFailure::Full)));

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::connect::{Connection, StreamClient};
+use crate::connect::{Connection, StreamClient, despite_elections};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::notes::{BlockedNote, NOTES_KEY, StreamNotes};
@@ -11,6 +11,7 @@ use crate::consumer::relay::bucket::ProgressBucket;
 use crate::consumer::relay::durable::is_filtered_by_server;
 use crate::consumer::relay::record::RelayRecord;
 use crate::consumer::scheduler::BlockedMessage;
+use crate::coord::StoreError;
 use crate::service::BoxError;
 use crate::types::{PartitionId, RingName};
 
@@ -48,7 +49,9 @@ pub(crate) struct BlockedKey {
 impl StreamStatus {
     /// `None` if the ring has not consumed a stream.
     pub(crate) async fn read(nats: &Connection, ring: &RingName) -> Result<Option<Self>, ConsumerError> {
-        Self::read_from(nats, ring).await.map_err(|error| ConsumerError::JetStream(error.to_string()))
+        let status = despite_elections(nats, || Self::read_from(nats, ring), |error| error.is::<StoreError>()).await;
+
+        status.map_err(|error| ConsumerError::JetStream(error.to_string()))
     }
 
     async fn read_from(nats: &Connection, ring: &RingName) -> Result<Option<Self>, BoxError> {

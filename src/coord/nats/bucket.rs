@@ -81,13 +81,13 @@ async fn open_existing(jetstream: &Context, bucket: &str) -> Result<kv::Store, B
     })
 }
 
-/// Retries `attempt` until it succeeds or fails permanently, for at most the connection's startup timeout or
+/// Retries `attempt` until it succeeds or fails permanently, for at most the connection's JetStream timeout or
 /// `CLUSTER_WAIT_MAX`, whichever is shorter.
 async fn with_retries<T, F>(connection: &Connection, bucket: &str, attempt: impl Fn() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, BucketError>>,
 {
-    let deadline = Instant::now() + connection.startup_timeout().min(CLUSTER_WAIT_MAX);
+    let deadline = Instant::now() + connection.jetstream_timeout().min(CLUSTER_WAIT_MAX);
     loop {
         match attempt().await {
             Ok(found) => return Ok(found),

@@ -32,6 +32,7 @@ pub(super) fn overview() -> Value {
         })),
         "health": object(json!({ "status": { "enum": ["healthy", "degraded", "unavailable"] }, "reasons": strings })),
         "stale": ["string", "null"], "replicas": "integer", "consistency": "string", "on_loss": "string",
+        "durability?": object(json!({ "summary": "string", "missing": strings })),
         "default_ttl": ["number", "null"], "sliding": "boolean",
         "alerts": objects(json!({
             "name": "string", "node": ["string", "null"], "detail": "string", "hint": "string",

@@ -8,9 +8,10 @@ use serde::Serialize;
 
 use super::bodies::to_json;
 use super::ring_health::{RingHealth, is_suspended};
-use crate::health::{Alert, HealthReport, HealthVerdict, NodeLoad};
+use crate::health::{Alert, Durability, HealthReport, HealthVerdict, NodeLoad};
 use crate::http::protocol::rights::{Principal, Rights};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
+use crate::state::storage_of;
 use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings, SharedSort};
 
 const HOT_KEYS_MAX: usize = 10;
@@ -29,6 +30,8 @@ struct OverviewBody<'a> {
     stale: Option<String>,
     #[serde(flatten)]
     replication: ReplicationSettings,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    durability: Option<Durability>,
     default_ttl: Option<f64>,
     sliding: bool,
     alerts: &'a [Alert],
@@ -106,8 +109,7 @@ struct ReportingMember<'a> {
 impl<'a> ReportingMember<'a> {
     fn new(ring: &Ring, member: &'a MemberStatus) -> Self {
         let (board, now) = ring.health_board();
-        let has_gone = matches!(member.state, "left" | "unreachable");
-        let report = if has_gone { None } else { board.fresh_report(&member.node, now) };
+        let report = if has_gone(member) { None } else { board.fresh_report(&member.node, now) };
 
         Self { member, report }
     }
@@ -171,6 +173,7 @@ pub(in crate::http) fn overview(
         health: health.verdict,
         stale: health.staleness,
         replication: status.rules,
+        durability: durability_of(ring, status),
         default_ttl: config.default_ttl_ms.map(|ms| ms as f64 / 1000.0),
         sliding: config.sliding && config.default_ttl_ms.is_some(),
         alerts: &alerts,
@@ -182,6 +185,25 @@ pub(in crate::http) fn overview(
             .map(|partition| PartitionOverview::new(status, partition, &moves))
             .collect(),
     })
+}
+
+fn has_gone(member: &MemberStatus) -> bool {
+    matches!(member.state, "left" | "unreachable")
+}
+
+/// `None` unless the ring is stateful.
+fn durability_of(ring: &Ring, status: &Status) -> Option<Durability> {
+    let mut nodes = Vec::new();
+
+    for member in status.members.iter().filter(|member| !has_gone(member)) {
+        let facts = ring.facts_of(&member.node)?;
+        let storage = storage_of(&facts.service_labels, facts.has_write_ahead_log)?;
+
+        nodes.push((member.node.clone(), storage));
+    }
+
+    let fewest_replicas = status.partitions.iter().map(|partition| partition.replicas.len()).min()?;
+    Durability::of(&nodes, status.rules, fewest_replicas)
 }
 
 fn hide_details(alerts: &mut [Alert], members: &mut [ReportingMember<'_>]) {

@@ -516,6 +516,12 @@ impl Ring {
         self.shared_machine()?.lock().member_without_label(label).cloned()
     }
 
+    /// What a member announces about itself.
+    #[cfg(feature = "http")]
+    pub(crate) fn facts_of(&self, node: &NodeName) -> Option<crate::coord::MemberFacts> {
+        self.shared_machine()?.lock().facts_of(node).cloned()
+    }
+
     /// Whether this node has a valid lease, or is within the time for which it may serve without one.
     pub(crate) fn may_serve(&self) -> bool {
         let gate = self.inner.gates.borrow();

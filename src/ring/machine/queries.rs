@@ -265,6 +265,12 @@ impl Machine {
         members.map(|(node, seen, _)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
+    /// What a member announces about itself.
+    #[cfg(feature = "http")]
+    pub(crate) fn facts_of(&self, node: &NodeName) -> Option<&crate::coord::MemberFacts> {
+        self.state.view.facts_of(node)
+    }
+
     /// The members that have no write-ahead log.
     pub(crate) fn members_without_log(&self) -> impl Iterator<Item = NodeId> {
         let members = self.state.view.members_with_facts().filter(|(_, _, facts)| !facts.has_write_ahead_log);

@@ -31,6 +31,8 @@ const SURVEY_TIMEOUT: Duration = Duration::from_millis(750);
 const SLOW_SURVEY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The pause between surveys doubles up to this while they find nothing to do.
 const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// While no server reaches the bucket, the pause grows further, because each survey logs in to every server.
+const OUTAGE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The monitor's findings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -70,6 +72,8 @@ pub(crate) struct ConnectivityMonitor {
     survey_timeout: Duration,
     survey_pause: Backoff,
     next_survey_at: Instant,
+    /// Since when the surveys have found all peers, but no server that reaches the bucket.
+    outage_since: Option<Instant>,
 }
 
 impl ConnectivityMonitor {
@@ -121,6 +125,7 @@ impl ConnectivityMonitor {
             survey_timeout: SURVEY_TIMEOUT,
             survey_pause: Backoff::new(TICK, SURVEY_PAUSE_MAX),
             next_survey_at: now,
+            outage_since: None,
         }
     }
 
@@ -175,6 +180,7 @@ impl ConnectivityMonitor {
         self.surveyed = Silence::default();
         self.survey_timeout = SURVEY_TIMEOUT;
         self.survey_pause.reset();
+        self.outage_since = None;
     }
 
     async fn send_due_probes(&mut self) {
@@ -251,7 +257,11 @@ impl ConnectivityMonitor {
         let needs_no_scout = observations.arrival == Arrival::LargeResponse && !self.prober.data.has_other_servers();
         let has_worked = needs_no_scout || scouts.iter().any(|scout| !scout.has_lost_large);
         self.survey_timeout = if has_worked { SURVEY_TIMEOUT } else { SLOW_SURVEY_TIMEOUT };
-        self.next_survey_at = Instant::now() + self.survey_pause.next_delay();
+
+        let is_bucket_reached = observations.here.jetstream || observations.scouted.iter().any(|reach| reach.jetstream);
+        let is_outage = has_worked && !is_bucket_reached && self.book.silent.is_empty();
+        self.schedule_survey(is_outage);
+
         self.is_bucket_silent = !observations.here.jetstream;
         self.surveyed = Silence { peers: self.book.silent.clone(), bucket: self.is_bucket_silent };
 
@@ -263,6 +273,14 @@ impl ConnectivityMonitor {
         if self.step_since.elapsed() >= self.decision.delay {
             self.act(&scouts).await;
         }
+    }
+
+    fn schedule_survey(&mut self, is_outage: bool) {
+        let now = Instant::now();
+        self.outage_since = is_outage.then(|| self.outage_since.unwrap_or(now));
+
+        let outage = self.outage_since.map_or(Duration::ZERO, |since| now - since);
+        self.next_survey_at = now + self.survey_pause.next_delay().max(pause_in_outage(outage));
     }
 
     fn record(&mut self, decision: Decision) {
@@ -333,5 +351,22 @@ impl ConnectivityMonitor {
         if *self.status.borrow() != status {
             self.status.send_replace(status);
         }
+    }
+}
+
+/// If only the other servers recover, this prolongs the outage by at most a tenth.
+fn pause_in_outage(outage: Duration) -> Duration {
+    (outage / 10).min(OUTAGE_PAUSE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn surveys_become_rare_only_in_a_long_outage() {
+        let pauses = [15, 60, 3600].map(|seconds| pause_in_outage(Duration::from_secs(seconds)).max(SURVEY_PAUSE_MAX));
+
+        assert_eq!(pauses, [2, 6, 30].map(Duration::from_secs));
     }
 }

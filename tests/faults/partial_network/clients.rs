@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{select, try_join_all};
+use futures::future::{join_all, select, try_join_all};
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::connect::Connection;
@@ -101,5 +101,39 @@ async fn status_shows_a_working_ring_from_either_end_of_a_cut_route() {
         let output = starting_on(&links, first, command(&urls(&links), &["status"])).await;
 
         assert!(text_of(&output).contains("degraded: alert server-avoided"), "server {first}: {}", text_of(&output));
+    }
+}
+
+/// The follower deposes the leader that it cannot hear, so no server has a leader for the bucket.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_outlast_the_election_that_a_cut_route_to_the_leader_causes() {
+    const COMMANDS: [&[&str]; 6] =
+        [&["status"], &["nodes"], &["ring"], &["consistency"], &["owner", "a"], &["lock", "a", "--", "true"]];
+    /// Longer than the default of `--timeout`.
+    const FAULT_TIME: Duration = Duration::from_secs(6);
+
+    let network = Network::start().await;
+    let [cut_off, witness] = network.followers;
+    let all_servers = urls(&network.links[witness]);
+    let client = async_nats::connect(network.links[witness][witness].url()).await.unwrap();
+
+    network.routes.set_between(network.leader, cut_off, Link::Cut);
+
+    eventually(ELECTION_LIMIT, "the bucket has no leader", || async {
+        let info = client.request("$JS.API.STREAM.INFO.KV_ring-cache-platform", "".into()).await;
+        let text = info.map_or_else(|_| String::new(), |info| String::from_utf8_lossy(&info.payload).into_owned());
+
+        if text.contains(r#""leader":"#) { Err(text) } else { Ok(()) }
+    })
+    .await;
+
+    let repair = async {
+        tokio::time::sleep(FAULT_TIME).await;
+        network.routes.set_between(network.leader, cut_off, Link::Open);
+    };
+
+    let (outputs, ()) = tokio::join!(join_all(COMMANDS.map(|arguments| command(&all_servers, arguments))), repair);
+    for (arguments, output) in COMMANDS.iter().zip(outputs) {
+        assert!(output.status.success(), "{arguments:?}: {}", text_of(&output));
     }
 }

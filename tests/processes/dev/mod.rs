@@ -433,6 +433,9 @@ async fn a_stateful_count_continues_after_its_owner_is_killed_and_no_worker_is_l
         http.post(&url(node, "/v1/call/add"), &body).await.unwrap().text()
     };
 
+    let log = std::fs::read_to_string(nodes["node-1"]["log"].as_str().unwrap()).unwrap();
+    assert!(log.contains("http listening") && !log.contains("--data-dir"), "{log}");
+
     // A newcomer may kill a node as soon as `dev` says that the ring is ready.
     assert_eq!(add("node-1").await, r#"{"count":1}"#);
 

@@ -1,4 +1,4 @@
-// The health line, the notice about stale data, and the active alerts.
+// The lines on health and durability, the notice about stale data, and the active alerts.
 
 /** @import { Alert, Overview } from "./types.js" */
 import { byId, h, render } from "./dom.js";
@@ -36,6 +36,20 @@ export function renderHealth(overview, failure, ageSeconds) {
   render("stale", h("strong", {}, "Stale data. "), stale);
   byId("stale").hidden = !stale;
   byId("dashboard").classList.toggle("is-stale", Boolean(stale));
+
+  renderDurability(overview?.durability);
+}
+
+/** @param {Overview["durability"]} durability @returns {void} */
+function renderDurability(durability) {
+  byId("durability").hidden = !durability;
+  if (!durability) return;
+
+  const { summary, missing } = durability;
+  const steps = missing.length > 0 ? [h("strong", {}, " For production: "), `${missing.join("; ")}.`] : [];
+
+  byId("durability").className = missing.length > 0 ? "warn" : "neutral";
+  render("durability", h("strong", {}, "Durability: "), `${summary}.`, ...steps);
 }
 
 /** @param {Overview} overview @returns {void} */

@@ -10,6 +10,7 @@
  * @property {{name: string, role: "read" | "write" | "admin", prefixes: string[] | null}} [token]
  * @property {number} replicas
  * @property {string} consistency
+ * @property {{summary: string, missing: string[]}} [durability]
  * @property {number | null} default_ttl
  * @property {boolean} sliding
  * @property {Alert[]} alerts

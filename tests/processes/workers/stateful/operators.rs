@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error};
 use crate::common::http::{Http, query};
 use crate::common::node::NodeProcess;
-use crate::workers::fixture::{LIMIT, get, shows};
+use crate::workers::fixture::{LIMIT, drain, get, shows};
 
 #[tokio::test]
 async fn state_is_listed_read_and_deleted_over_http() {
@@ -158,4 +158,46 @@ async fn mistakes_in_the_settings_or_the_worker_are_named_at_startup() {
 
     let without_state = ring.billing.run("sidecar --worker http://127.0.0.1:9 --publish a", 2).await;
     assert!(without_state.contains("--publish requires --state"), "{without_state}");
+}
+
+#[tokio::test]
+async fn a_ring_says_what_its_state_survives_and_what_it_lacks_for_production() {
+    const WARNING: &str = "keeps state only in memory";
+
+    let mut ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    assert!(ring.node("w1").log().contains(WARNING));
+
+    let status = ring.billing.run("status --check", 0).await;
+    let expected = "state can be lost if one node crashes. For production: give w1 --data-dir; start at least 3 nodes; \
+                    run 'nats-ring consistency quorum'; run 'nats-ring on-loss wait'\n";
+    assert!(status.contains(expected), "{status}");
+
+    for name in ["w2", "w3", "w4"] {
+        let data_dir = ring.folder_of(name).join("data");
+        ring.spawn(name, &format!("{PATIENT} --partitions 8 --sync --data-dir {}", data_dir.display()), SCRIPTED);
+    }
+
+    ring.billing
+        .wait_for_line("status", "but not a restart of all nodes. For production: give w1 --data-dir; run")
+        .await;
+    assert!(!ring.node("w2").log().contains(WARNING));
+
+    drain(ring.node("w1")).await;
+    ring.billing.run("consistency quorum", 0).await;
+    ring.billing.run("on-loss wait", 0).await;
+
+    let summary = "state survives the loss of a node, a restart of all nodes and a power failure";
+    shows(ring.node("w2"), "/v1/overview", &format!(r#""durability":{{"summary":"{summary}","missing":[]}}"#)).await;
+
+    let status: Value = serde_json::from_str(&ring.billing.run("status --json", 0).await).unwrap();
+    assert_eq!(status["durability"], json!({ "summary": summary, "missing": [] }));
+}
+
+#[tokio::test]
+async fn a_node_warns_of_an_empty_zone() {
+    let ring = StatefulRing::new().await;
+    let mut command = ring.command("w1", "", SCRIPTED);
+    command.env("NATS_RING_ZONE", "");
+
+    NodeProcess::spawn_command("w1", command).wait_log("NATS_RING_ZONE is empty", LIMIT).await;
 }

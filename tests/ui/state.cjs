@@ -62,7 +62,7 @@ test("a stateful ring lists, follows and deletes state, and shows a failed worke
 test("a stuck key is listed as failing, and shows its cause and its last turns", async (t) => {
   const site = await Site.start(t);
   const port = await freePort();
-  site.spawn("python3", ["tests/processes/workers/stateful/scripted.py"], { PORT: port, CONTROL: "tests/ui" });
+  site.spawn("python3", ["tests/processes/workers/stateful/scripted.py"], { PORT: port, CONTROL: site.folder });
   const node = await site.node("w1", "sidecar", "--state", "--publish", "seen.*", "--worker", `http://127.0.0.1:${port}`);
 
   const publish = [{ subject: "seen.<b>x</b>" }, { subject: "seen.y" }];

@@ -10,7 +10,7 @@ use super::exit::CliError;
 
 /// Signals this soon after the last are ignored as duplicates, because a terminal and a wrapper process may both
 /// deliver the same one.
-const DEBOUNCE: Duration = Duration::from_secs(1);
+pub(in crate::cli) const DEBOUNCE: Duration = Duration::from_secs(1);
 const SIGHUP: u32 = 1;
 const SIGINT: u32 = 2;
 

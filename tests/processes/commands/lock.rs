@@ -21,6 +21,15 @@ use crate::common::node::NodeProcess;
 const STUBBORN: &str = "set -m; trap '' TERM; sleep 300 & echo \"running $!\"; wait";
 const POLITE: &str = "trap 'echo stopping; exit 3' TERM; sleep 300 & echo \"running $!\"; wait";
 const PRESS_CTRL_C: &str = r"os.write(terminal, b'\x03')";
+/// `lock` leads the terminal's process group.
+const KILL: &str = "os.kill(os.tcgetpgrp(terminal), signal.SIGINT)";
+const COUNT_INTERRUPTS: &str = "
+from signal import *
+
+pthread_sigmask(SIG_BLOCK, [SIGINT])
+print('running')
+print('interrupts:', [sigtimedwait([SIGINT], seconds) is not None for seconds in (20, 1)])
+";
 /// Long enough for a renewal on a busy machine.
 const TTL: &str = "8s";
 
@@ -415,7 +424,7 @@ async fn the_command_can_prompt_at_the_terminal() {
 async fn interrupt_at_terminal(interrupt: &str, program: &str) -> Run {
     let driver = format!(
         "
-import os, pty, signal, sys
+import os, pty, signal, sys, time
 
 def read(terminal):
     text = os.read(terminal, 1024)
@@ -445,18 +454,32 @@ async fn ctrl_c_reaches_a_command_that_has_left_the_terminals_process_group() {
 
 #[tokio::test]
 async fn ctrl_c_and_kill_each_interrupt_a_command_once_at_a_terminal() {
-    // `lock` leads the terminal's process group.
-    const KILL: &str = "os.kill(os.tcgetpgrp(terminal), signal.SIGINT)";
-    const COUNT_INTERRUPTS: &str = "
-from signal import *
-
-pthread_sigmask(SIG_BLOCK, [SIGINT])
-print('running')
-print('interrupts:', [sigtimedwait([SIGINT], seconds) is not None for seconds in (20, 1)])
-";
-
     for interrupt in [PRESS_CTRL_C, KILL] {
         interrupt_at_terminal(interrupt, COUNT_INTERRUPTS).await.assert_says(&["interrupts: [True, False]"]);
+    }
+}
+
+#[tokio::test]
+async fn ctrl_c_that_a_wrapper_repeats_interrupts_a_command_once() {
+    let repeat = format!("{PRESS_CTRL_C}; time.sleep(0.05); {KILL}");
+
+    interrupt_at_terminal(&repeat, COUNT_INTERRUPTS).await.assert_says(&["interrupts: [True, False]"]);
+}
+
+/// Its process group then belongs to the outer namespace, and it cannot be ended by a signal of its own.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn lock_works_as_the_first_process_of_a_container() {
+    let cluster = start_node().await;
+    let url = cluster.server.url();
+
+    for (script, code) in [("exit 7", 7), ("kill -INT 1; exec sleep 20", 130)] {
+        let mut container = interruptible("unshare");
+        container.args(["--user", "--map-root-user", "--pid", "--fork", "--mount-proc"]);
+        container.args([PROGRAM, "lock", "job", "--nats", &url, "--", "sh", "-c", script]);
+
+        let run = finish(container, "").await;
+        assert_eq!(run.code, Some(code), "{run:?}");
     }
 }
 
@@ -525,4 +548,22 @@ async fn a_loss_just_before_the_command_ends_is_reported() {
 
     let run = run_cli(&cluster, &[&["lock", "job", "--"], &delete[..]].concat()).await;
     run.assert_failed(14, &["lost lock 'job'", "ended with code 0"]);
+}
+
+#[tokio::test]
+async fn the_guides_lines_for_cron_and_systemd_run_with_only_their_own_variable() {
+    let guide = include_str!("../../../docs/guides/locks.md");
+    let cluster = start_node().await;
+
+    for (variable_prefix, command_prefix) in [("```crontab\n", "\n0 3 * * * "), ("\nEnvironment=", "\nExecStart=")] {
+        let line_after = |prefix| guide.split_once(prefix).unwrap().1.lines().next().unwrap();
+        let (variable, _) = line_after(variable_prefix).split_once('=').unwrap();
+        let line = line_after(command_prefix).replace("/usr/local/bin/nats-ring", r#""$0""#);
+
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().env(variable, cluster.server.url());
+        shell.args(["-c", &line.replace("/srv/backup.sh", "/bin/echo backed up"), PROGRAM]);
+
+        finish(shell, "").await.assert_says(&["backed up"]);
+    }
 }

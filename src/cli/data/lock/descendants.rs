@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpgid, getpid, kill_process, wait};
 
 use crate::cli::common::exit::{CliError, Code};
 use crate::types::{BootClock, Clock, Time};
@@ -24,12 +24,22 @@ const SUSPEND_INTERVAL: Duration = Duration::from_millis(2);
 struct ProcessStat {
     state: char,
     parent: i32,
+    group: i32,
 }
 
 /// Makes this process the parent of its orphaned descendants, which it could otherwise not find. Only Linux can.
 pub(super) fn adopt_orphans() {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
+}
+
+/// The process group, which is 0 if its leader is outside this PID namespace. rustix cannot represent that.
+pub(super) fn group_of(process: Pid) -> Option<i32> {
+    if cfg!(target_os = "linux") {
+        return read_stat(Path::new(&format!("/proc/{}", process.as_raw_pid()))).map(|stat| stat.group);
+    }
+
+    getpgid(Some(process)).ok().map(Pid::as_raw_pid)
 }
 
 /// Sends SIGTERM to each descendant once. A second round would also hit the processes that a cleanup starts.
@@ -148,15 +158,16 @@ fn read_stat(directory: &Path) -> Option<ProcessStat> {
     parse_stat(&String::from_utf8_lossy(&stat))
 }
 
-/// Parses `PID (NAME) STATE PARENT ...`, in which the name can have spaces and brackets.
+/// Parses `PID (NAME) STATE PARENT GROUP ...`, in which the name can have spaces and brackets.
 fn parse_stat(stat: &str) -> Option<ProcessStat> {
     let (_, after_name) = stat.rsplit_once(") ")?;
     let mut fields = after_name.split(' ');
 
     let state = fields.next()?.parse().ok()?;
     let parent = fields.next()?.parse().ok()?;
+    let group = fields.next()?.parse().ok()?;
 
-    Some(ProcessStat { state, parent })
+    Some(ProcessStat { state, parent, group })
 }
 
 /// Parents come first, so that a script is stopped before it can react to the end of its child.
@@ -179,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_name_with_spaces_and_brackets_does_not_hide_the_parent() {
-        assert_eq!(parse_stat("7 (a) S 9 (b) R 3 7 7 0"), Some(ProcessStat { state: 'R', parent: 3 }));
+        assert_eq!(parse_stat("7 (a) S 9 (b) R 3 7 7 0"), Some(ProcessStat { state: 'R', parent: 3, group: 7 }));
         assert_eq!(parse_stat(""), None);
     }
 

@@ -82,9 +82,10 @@ pub(in crate::cli) fn run(args: LockArgs) -> Result<ExitCode, CliError> {
         Err(Stop::PipeClosed) => Ok(0),
     };
 
-    // After Ctrl-C, a shell continues its script unless the signal has ended this process.
+    // After Ctrl-C, a shell continues its script unless the signal has ended this process. The first process of a
+    // container cannot be ended in that way.
     let code = result.as_ref().map_or_else(|failure| failure.code as u8, |code| *code);
-    if was_interrupted.load(Ordering::SeqCst) && code == Code::Interrupted as u8 {
+    if was_interrupted.load(Ordering::SeqCst) && code == Code::Interrupted as u8 && std::process::id() != 1 {
         logging::finish(result.as_ref().err());
         let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
     }
@@ -136,7 +137,14 @@ fn record_interrupts(was_interrupted: Arc<AtomicBool>) -> io::Result<InterruptOr
 
 async fn acquire(args: &LockArgs) -> CommandResult<LockGuard> {
     let timeout = args.client.timeout();
-    let ring = args.client.ring_client().await?;
+
+    // A caller who hardly waits for the lock does not want to wait for an election either.
+    let mut client = args.client.clone();
+    if args.wait.is_some_and(|wait| wait <= timeout) {
+        client.timeout = Some(timeout);
+    }
+
+    let ring = client.ring_client().await?;
     let cache = CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(timeout, timeout);
 
     let key = Bytes::from(args.name.clone());
@@ -220,7 +228,7 @@ fn order_for_signal(name: &str, origins: Option<&mut InterruptOrigins>) -> Watch
         _ => Signal::TERM,
     };
 
-    let is_from_terminal = signal == Signal::INT && origins.is_some_and(InterruptOrigins::were_from_terminal);
+    let is_from_terminal = signal == Signal::INT && origins.is_some_and(InterruptOrigins::is_ctrl_c);
     WatchdogOrder::Signal { number: signal.as_raw(), is_from_terminal }
 }
 

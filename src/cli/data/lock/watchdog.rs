@@ -15,14 +15,14 @@ use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::process::{Pid, Signal, WaitStatus, getpgid, getpgrp, kill_process, setsid};
+use rustix::process::{Pid, Signal, WaitStatus, getpid, kill_process, setsid};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::descendants::{adopt_orphans, kill_all, reap, resume_all, terminate_all};
+use super::descendants::{adopt_orphans, group_of, kill_all, reap, resume_all, terminate_all};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::one_line;
 use crate::cli::common::runtime;
@@ -99,6 +99,13 @@ impl Watchdog {
 /// Runs the watchdog. `arguments` are the path of the pipe, and the command.
 pub(in crate::cli) fn run(arguments: &[OsString]) -> Result<ExitCode, CliError> {
     let [pipe, program, arguments @ ..] = arguments else { return Err(CliError::new(Code::Usage, "no command")) };
+
+    // `lock` would take the exit code of a panic for the command's, and release the lock while the command runs.
+    let report_panic = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report_panic(panic);
+        std::process::abort();
+    }));
 
     // The command would otherwise inherit the settings that suit a node.
     InheritedSettings::at_startup().restore();
@@ -186,7 +193,7 @@ async fn next_order(orders: &mut Lines<BufReader<pipe::Receiver>>) -> Option<Wat
 struct CommandTree {
     root: Pid,
     /// The process group of `lock`, in which the command starts.
-    group: Pid,
+    group: Option<i32>,
     /// The command's exit code, once it has ended.
     code: Option<u8>,
 }
@@ -198,7 +205,7 @@ impl CommandTree {
             CliError::new(Code::Usage, format!("cannot start '{program}': {error}; check the command after --"))
         })?;
 
-        Ok(Self { root: Pid::from_child(&child), group: getpgrp(), code: None })
+        Ok(Self { root: Pid::from_child(&child), group: group_of(getpid()), code: None })
     }
 
     fn on_exit(&mut self, process: Pid, status: WaitStatus) {
@@ -216,7 +223,7 @@ impl CommandTree {
     fn on_signal(&mut self, number: i32, is_from_terminal: bool) {
         match self.running_root() {
             // A terminal signals the whole group, and many programs abort at a second Ctrl-C. `timeout` leaves the group.
-            Some(root) if is_from_terminal && getpgid(Some(root)) == Ok(self.group) => {}
+            Some(root) if is_from_terminal && group_of(root) == self.group => {}
             Some(root) => {
                 let _ = kill_process(root, Signal::from_named_raw(number).unwrap_or(Signal::TERM));
 

@@ -168,7 +168,7 @@ impl AlertKind {
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
             Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
             Self::UnusedFiles => {
-                "if a cache lacks entries, run 'nats-ring restore DIR'; if workers' state is unavailable, stop all \
+                "if a cache lacks entries, run 'nats-ring restore DIR'; if workers' state is missing, stop all \
                  nodes, replace each node's files with its unused ones, and delete the ring's bucket; delete DIR once \
                  nothing is missing"
             }

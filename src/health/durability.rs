@@ -1,18 +1,19 @@
 //! Says which failures the data of a stateful ring survives, and which settings it lacks for production. Does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Serialize;
 
+use super::alert::{Alert, AlertKind};
 use super::verdict::listed;
 use crate::types::{Consistency, NodeName, OnLoss, ReplicationSettings};
 
 /// A majority of fewer replicas cannot lose one.
 const PRODUCTION_REPLICAS: usize = 3;
 
-/// How a node keeps its replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// How a node is set up to keep its replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Storage {
     Memory,
     /// With a write-ahead log.
@@ -21,72 +22,93 @@ pub(crate) enum Storage {
     SyncedLog,
 }
 
+pub(crate) struct DurabilityEvidence<'a> {
+    /// The live ones.
+    pub(crate) nodes: BTreeMap<&'a NodeName, Storage>,
+    pub(crate) settings: ReplicationSettings,
+    /// The in-sync replicas of the partition that has the fewest. One that is not served has none.
+    pub(crate) fewest_replicas: usize,
+    pub(crate) alerts: &'a [Alert],
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Durability {
     /// A sentence about the ring's state.
     summary: String,
-    /// What the operator should do for production.
+    /// What the operator should do for production, in a safe order.
     missing: Vec<String>,
 }
 
-impl Durability {
-    /// `fewest_replicas` counts the in-sync replicas of the partition that has the fewest. Returns `None` without nodes.
-    pub(crate) fn of(
-        nodes: &[(NodeName, Storage)],
-        settings: ReplicationSettings,
-        fewest_replicas: usize,
-    ) -> Option<Self> {
-        let weakest = nodes.iter().map(|(_, storage)| *storage).min()?;
-        let is_replicated = fewest_replicas.min(nodes.len()) > 1;
-
-        Some(Self { summary: summarise(weakest, is_replicated).to_owned(), missing: find_missing(nodes, settings) })
+impl DurabilityEvidence<'_> {
+    /// `None` without nodes.
+    pub(crate) fn durability(&self) -> Option<Durability> {
+        (!self.nodes.is_empty()).then(|| Durability { summary: self.summarise(), missing: self.find_missing() })
     }
-}
 
-fn summarise(storage: Storage, is_replicated: bool) -> &'static str {
-    match (storage, is_replicated) {
-        (Storage::Memory, false) => "state can be lost if one node crashes",
-        (Storage::Memory, true) => "state survives the loss of a node, but not a restart of all nodes",
-        (Storage::Log, false) => {
-            "state survives a restart of all nodes, but not the loss of a disk; without --sync, a power failure can \
-             lose the last second"
+    fn summarise(&self) -> String {
+        let has_logs = self.nodes_with(Storage::Memory).is_none() && self.nodes_with_failing_log().is_none();
+        let waits_for_files = self.settings.on_loss == OnLoss::Wait;
+
+        let summary = match (self.fewest_replicas.min(self.nodes.len()), has_logs, waits_for_files) {
+            (0, ..) => return "state may be lost, because some partitions have no serving replica".to_owned(),
+            (1, false, _) | (1, _, false) => return "state can be lost if one node crashes".to_owned(),
+            (_, false, _) => return "state survives the loss of a node, but not a restart of all nodes".to_owned(),
+            (1, true, true) => "state survives a restart of all nodes, but not the loss of a disk",
+            (_, true, false) => {
+                "state survives the loss of a node, but a restart of all nodes only if none returns late"
+            }
+            (_, true, true) => "state survives the loss of a node and a restart of all nodes",
+        };
+
+        match self.nodes_with(Storage::Log) {
+            Some(names) => format!("{summary}; a power failure can lose the last second (no --sync on {names})"),
+            None => format!("{summary}; a power failure is no worse than a restart"),
         }
-        (Storage::Log, true) => {
-            "state survives the loss of a node and a restart of all nodes; without --sync, a power failure of all \
-             nodes can lose the last second"
+    }
+
+    fn find_missing(&self) -> Vec<String> {
+        let mut missing = Vec::new();
+
+        // These come first, because a node that restarts without a data directory needs a replica on another node.
+        if self.nodes.len() < PRODUCTION_REPLICAS {
+            missing.push(format!("keep at least {PRODUCTION_REPLICAS} nodes running"));
         }
-        (Storage::SyncedLog, false) => {
-            "state survives a restart of all nodes and a power failure, but not the loss of a disk"
+
+        if self.settings.replicas.get() < PRODUCTION_REPLICAS {
+            missing.push(format!("run 'nats-ring replicas {PRODUCTION_REPLICAS}'"));
         }
-        (Storage::SyncedLog, true) => "state survives the loss of a node, a restart of all nodes and a power failure",
-    }
-}
 
-fn find_missing(nodes: &[(NodeName, Storage)], settings: ReplicationSettings) -> Vec<String> {
-    let mut missing = Vec::new();
+        if let Some(names) = self.nodes_with(Storage::Memory) {
+            missing.push(format!("give {names} --data-dir in a rolling restart"));
+        }
 
-    let in_memory = nodes.iter().filter(|(_, storage)| *storage == Storage::Memory).map(|(node, _)| node);
-    if let Some(names) = listed(BTreeSet::from_iter(in_memory)) {
-        missing.push(format!("give {names} --data-dir"));
-    }
+        if let Some(names) = self.nodes_with_failing_log() {
+            missing.push(format!("repair the data directory of {names}, which cannot be written"));
+        }
 
-    if nodes.len() < PRODUCTION_REPLICAS {
-        missing.push(format!("start at least {PRODUCTION_REPLICAS} nodes"));
-    }
+        if self.settings.consistency == Consistency::Eventual {
+            missing.push("run 'nats-ring consistency quorum'".to_owned());
+        }
 
-    if settings.replicas.get() < PRODUCTION_REPLICAS {
-        missing.push(format!("run 'nats-ring replicas {PRODUCTION_REPLICAS}'"));
-    }
+        if self.settings.on_loss == OnLoss::Accept {
+            missing.push("run 'nats-ring on-loss wait'".to_owned());
+        }
 
-    if settings.consistency == Consistency::Eventual {
-        missing.push("run 'nats-ring consistency quorum'".to_owned());
+        missing
     }
 
-    if settings.on_loss == OnLoss::Accept {
-        missing.push("run 'nats-ring on-loss wait'".to_owned());
+    fn nodes_with(&self, wanted: Storage) -> Option<String> {
+        listed(self.nodes.iter().filter(|(_, storage)| **storage == wanted).map(|(node, _)| *node))
     }
 
-    missing
+    fn nodes_with_failing_log(&self) -> Option<String> {
+        let is_failing = |node: &&NodeName| {
+            let mut own_alerts = self.alerts.iter().filter(|alert| alert.node.as_ref() == Some(node));
+            own_alerts.any(|alert| alert.is_active() && alert.name == AlertKind::KeepFailing.name())
+        };
+
+        listed(self.nodes.keys().copied().filter(is_failing))
+    }
 }
 
 impl fmt::Display for Durability {
@@ -105,43 +127,75 @@ impl fmt::Display for Durability {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::health::verdict::tests::active_alert;
     use crate::types::Factor;
 
-    fn production() -> ReplicationSettings {
-        ReplicationSettings { consistency: Consistency::Quorum, on_loss: OnLoss::Wait, ..Default::default() }
-    }
-
-    fn describe(storage: &[Storage], settings: ReplicationSettings, fewest_replicas: usize) -> String {
+    /// Describes a ring that lacks nothing, after `change`, which also gets the node `b`.
+    fn describe(change: impl for<'a> FnOnce(&mut DurabilityEvidence<'a>, &'a NodeName, &'a [Alert])) -> String {
         let names = ["a", "b", "c"].map(|name| NodeName::new(name).unwrap());
-        let nodes = Vec::from_iter(names.into_iter().zip(storage.iter().copied()));
+        let failing_log = active_alert(AlertKind::KeepFailing, &names[1]);
 
-        Durability::of(&nodes, settings, fewest_replicas).unwrap().to_string()
+        let mut evidence = DurabilityEvidence {
+            nodes: names.iter().map(|name| (name, Storage::SyncedLog)).collect(),
+            settings: ReplicationSettings {
+                consistency: Consistency::Quorum,
+                on_loss: OnLoss::Wait,
+                ..Default::default()
+            },
+            fewest_replicas: 3,
+            alerts: &[],
+        };
+
+        change(&mut evidence, &names[1], &failing_log);
+        evidence.durability().unwrap().to_string()
     }
 
     #[test]
-    fn every_missing_setting_is_named() {
-        let settings = ReplicationSettings { replicas: Factor::new(1).unwrap(), ..Default::default() };
+    fn every_missing_setting_is_named_and_replicas_come_before_a_restart() {
+        let text = describe(|ring, b, _| {
+            ring.nodes = [(b, Storage::Memory)].into();
+            ring.settings = ReplicationSettings { replicas: Factor::new(1).unwrap(), ..Default::default() };
+        });
 
         assert_eq!(
-            describe(&[Storage::Memory; 2], settings, 1),
-            "state can be lost if one node crashes. For production: give a and b --data-dir; start at least 3 nodes; \
-             run 'nats-ring replicas 3'; run 'nats-ring consistency quorum'; run 'nats-ring on-loss wait'"
+            text,
+            "state can be lost if one node crashes. For production: keep at least 3 nodes running; run 'nats-ring \
+             replicas 3'; give b --data-dir in a rolling restart; run 'nats-ring consistency quorum'; run 'nats-ring \
+             on-loss wait'"
         );
     }
 
     #[test]
     fn the_weakest_node_decides() {
-        let beside_synced = |storage| describe(&[Storage::SyncedLog, storage, Storage::SyncedLog], production(), 3);
+        let with = |storage| describe(|ring, b, _| _ = ring.nodes.insert(b, storage));
 
-        assert!(
-            beside_synced(Storage::Memory).ends_with("not a restart of all nodes. For production: give b --data-dir")
-        );
-        assert!(beside_synced(Storage::Log).ends_with("can lose the last second"));
-        assert!(beside_synced(Storage::SyncedLog).ends_with("a restart of all nodes and a power failure"));
+        assert!(with(Storage::Memory).contains("not a restart of all nodes. For production: give b --data-dir"));
+        assert!(with(Storage::Log).ends_with("can lose the last second (no --sync on b)"));
+        assert!(with(Storage::SyncedLog).ends_with("a power failure is no worse than a restart"));
     }
 
     #[test]
-    fn a_partition_with_one_replica_does_not_survive_the_loss_of_its_disk() {
-        assert!(describe(&[Storage::SyncedLog; 3], production(), 1).ends_with("but not the loss of a disk"));
+    fn a_failing_log_counts_as_none() {
+        let text = describe(|ring, _, failing_log| ring.alerts = failing_log);
+
+        assert!(
+            text.contains("but not a restart of all nodes. For production: repair the data directory of b"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn files_protect_fully_only_if_partitions_wait_for_them() {
+        let with = |fewest_replicas, on_loss| {
+            describe(|ring, _, _| {
+                ring.fewest_replicas = fewest_replicas;
+                ring.settings.on_loss = on_loss;
+            })
+        };
+
+        assert!(with(3, OnLoss::Accept).contains("only if none returns late"));
+        assert!(with(1, OnLoss::Accept).starts_with("state can be lost if one node crashes"));
+        assert!(with(1, OnLoss::Wait).contains("but not the loss of a disk"));
+        assert!(with(0, OnLoss::Wait).starts_with("state may be lost"));
     }
 }

@@ -31,7 +31,7 @@ pub use consumer_report::ConsumerReport;
 pub use degradation::DEGRADED_ABOVE;
 pub(crate) use degradation::Degradation;
 #[cfg(feature = "http")]
-pub(crate) use durability::{Durability, Storage};
+pub(crate) use durability::{Durability, DurabilityEvidence, Storage};
 pub(crate) use history::SAMPLE_INTERVAL;
 pub use job_counts::JobCounts;
 pub(crate) use meter::Meter;

@@ -210,12 +210,12 @@ fn counted(count: usize, noun: &str) -> String {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::health::AlertTracker;
     use crate::types::Time;
 
-    fn active_alert(kind: AlertKind, node: &NodeName) -> Vec<Alert> {
+    pub(in crate::health) fn active_alert(kind: AlertKind, node: &NodeName) -> Vec<Alert> {
         let conditions = BTreeMap::from([(kind, "private".to_owned())]);
         let later = Time::ZERO + std::time::Duration::from_secs(60);
 

@@ -24,7 +24,7 @@ test("a stateful ring lists, follows and deletes state, and shows a failed worke
   const page = await site.open(nodes[0].url);
   await shows(page, "#occupancy", /^121 keys with state$/);
   await shows(page, "#worker-table", /w1 up 32 w2 up 32/);
-  await shows(page, "#durability", /but not a restart of all nodes\. For production: give w1 and w2 --data-dir; /);
+  await shows(page, "#durability", /but not a restart of all nodes\. For production: .*give w1 and w2 --data-dir/);
   assert.ok(await page.isHidden("#keys"));
 
   await page.click("#state-search button");

@@ -132,7 +132,7 @@ struct StatusReport<'a> {
     stored_stream: Option<&'a StreamStatus>,
     /// What the state of a stateful ring survives.
     #[serde(skip_serializing_if = "Option::is_none")]
-    durability: Option<&'a Durability>,
+    durability: Option<Durability>,
     /// By operation.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     jobs: BTreeMap<&'a str, JobCounts>,
@@ -184,7 +184,7 @@ impl<'a> StatusReport<'a> {
             warnings: &overview.warnings,
             consumer: StreamLag::new(survey),
             stored_stream: survey.stored_stream.as_ref(),
-            durability: survey.durability.as_ref(),
+            durability: survey.durability(),
             jobs: jobs::totals(survey),
             reports,
             may_query_nodes: survey.may_query_nodes,
@@ -224,7 +224,7 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
     let mut table = Table::default();
     table.row(vec!["partitions".into(), describe_partitions(summary).into()]);
     table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
-    if let Some(durability) = summary.durability {
+    if let Some(durability) = &summary.durability {
         table.row(vec!["durability".into(), durability.to_string().into()]);
     }
     for reservation in summary.reservations {
@@ -625,7 +625,7 @@ mod tests {
             reports: NodeReports::default(),
             health: crate::health::Health::default(),
             below_consistency: 0,
-            durability: None,
+            members: Vec::new(),
             stored_stream: None,
             request_failures: Vec::new(),
         }

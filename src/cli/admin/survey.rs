@@ -17,7 +17,8 @@ use crate::connect::{ConnectError, Connection};
 use crate::consumer::StreamStatus;
 use crate::coord::MemberFacts;
 use crate::health::{
-    AlertKind, ConsumerReport, Durability, Health, HealthEvidence, HealthVerdict, NodeLoad, expected_replicas,
+    AlertKind, ConsumerReport, Durability, DurabilityEvidence, Health, HealthEvidence, HealthVerdict, NodeLoad,
+    expected_replicas,
 };
 use crate::http::front::queries;
 use crate::state::storage_of;
@@ -37,8 +38,8 @@ pub(super) struct RingSurvey {
     pub(super) health: Health,
     /// Partitions that have an owner, but too few in-sync replicas for the ring's consistency level.
     pub(super) below_consistency: usize,
-    /// `None` unless the ring has a live stateful node.
-    pub(super) durability: Option<Durability>,
+    /// What each live member announces about itself.
+    pub(super) members: Vec<(NodeName, MemberFacts)>,
     /// A stream that captures the ring's subjects, and the owners that do not respond.
     pub(super) request_failures: Vec<String>,
     /// The progress in a consumed stream, if no node is running to report it.
@@ -119,7 +120,6 @@ impl RingSurvey {
         overview.warnings.extend_from_slice(&request_failures);
 
         let details = admin.details().await?;
-        let durability = durability_of(&overview, &details.members);
         let below_consistency = match overview.config.consistency {
             Consistency::Eventual => 0,
             Consistency::Quorum | Consistency::Strong => details.below_consistency,
@@ -131,7 +131,7 @@ impl RingSurvey {
             may_query_nodes,
             health,
             below_consistency,
-            durability,
+            members: details.members,
             request_failures,
             stored_stream: None,
         })
@@ -176,6 +176,31 @@ impl RingSurvey {
         evidence.verdict()
     }
 
+    /// `None` unless the ring has a live stateful node.
+    pub(super) fn durability(&self) -> Option<Durability> {
+        let ConfigView { replicas, consistency, on_loss, .. } = self.overview.config;
+        let suspects = self.names(|node| node.state == NodeState::Suspect);
+
+        let mut nodes = BTreeMap::new();
+        for (node, facts) in &self.members {
+            nodes.insert(node, storage_of(&facts.service_labels, facts.has_write_ahead_log)?);
+        }
+
+        let count_replicas = |partition: &PartitionOverview| match self.is_served(partition) {
+            true => partition.replicas.iter().filter(|node| !suspects.contains(node)).count(),
+            false => 0,
+        };
+
+        let evidence = DurabilityEvidence {
+            nodes,
+            settings: ReplicationSettings { replicas, consistency, on_loss },
+            fewest_replicas: self.overview.partitions.iter().map(count_replicas).min()?,
+            alerts: &self.health.alerts,
+        };
+
+        evidence.durability()
+    }
+
     /// Whether the node is suspended, and does not serve with its replicas' confirmation either.
     pub(super) fn has_stopped_serving(&self, node: &NodeName) -> bool {
         self.reports.suspended.iter().any(|entry| entry.node == *node && !entry.suspended.serves_with_copies)
@@ -212,16 +237,4 @@ impl RingSurvey {
         let partitions = self.overview.partitions.iter();
         partitions.filter(|partition| partition.under_replicated || partition.replicas.len() < expected).count()
     }
-}
-
-fn durability_of(overview: &Overview, members: &[(NodeName, MemberFacts)]) -> Option<Durability> {
-    let ConfigView { replicas, consistency, on_loss, .. } = overview.config;
-    let fewest_replicas = overview.partitions.iter().map(|partition| partition.replicas.len()).min()?;
-
-    let mut nodes = Vec::new();
-    for (node, facts) in members {
-        nodes.push((node.clone(), storage_of(&facts.service_labels, facts.has_write_ahead_log)?));
-    }
-
-    Durability::of(&nodes, ReplicationSettings { replicas, consistency, on_loss }, fewest_replicas)
 }

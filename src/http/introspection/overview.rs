@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::bodies::to_json;
 use super::ring_health::{RingHealth, is_suspended};
-use crate::health::{Alert, Durability, HealthReport, HealthVerdict, NodeLoad};
+use crate::health::{Alert, Durability, DurabilityEvidence, HealthReport, HealthVerdict, NodeLoad};
 use crate::http::protocol::rights::{Principal, Rights};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
 use crate::state::storage_of;
@@ -173,7 +173,7 @@ pub(in crate::http) fn overview(
         health: health.verdict,
         stale: health.staleness,
         replication: status.rules,
-        durability: durability_of(ring, status),
+        durability: durability_of(ring, status, &alerts),
         default_ttl: config.default_ttl_ms.map(|ms| ms as f64 / 1000.0),
         sliding: config.sliding && config.default_ttl_ms.is_some(),
         alerts: &alerts,
@@ -192,18 +192,18 @@ fn has_gone(member: &MemberStatus) -> bool {
 }
 
 /// `None` unless the ring is stateful.
-fn durability_of(ring: &Ring, status: &Status) -> Option<Durability> {
-    let mut nodes = Vec::new();
+fn durability_of(ring: &Ring, status: &Status, alerts: &[Alert]) -> Option<Durability> {
+    let mut nodes = BTreeMap::new();
 
     for member in status.members.iter().filter(|member| !has_gone(member)) {
         let facts = ring.facts_of(&member.node)?;
-        let storage = storage_of(&facts.service_labels, facts.has_write_ahead_log)?;
-
-        nodes.push((member.node.clone(), storage));
+        nodes.insert(&member.node, storage_of(&facts.service_labels, facts.has_write_ahead_log)?);
     }
 
-    let fewest_replicas = status.partitions.iter().map(|partition| partition.replicas.len()).min()?;
-    Durability::of(&nodes, status.rules, fewest_replicas)
+    let count_replicas = |partition| if status.is_served(partition) { partition.replicas.len() } else { 0 };
+    let fewest_replicas = status.partitions.iter().map(count_replicas).min()?;
+
+    DurabilityEvidence { nodes, settings: status.rules, fewest_replicas, alerts }.durability()
 }
 
 fn hide_details(alerts: &mut [Alert], members: &mut [ReportingMember<'_>]) {

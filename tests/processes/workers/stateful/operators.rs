@@ -168,8 +168,8 @@ async fn a_ring_says_what_its_state_survives_and_what_it_lacks_for_production() 
     assert!(ring.node("w1").log().contains(WARNING));
 
     let status = ring.billing.run("status --check", 0).await;
-    let expected = "state can be lost if one node crashes. For production: give w1 --data-dir; start at least 3 nodes; \
-                    run 'nats-ring consistency quorum'; run 'nats-ring on-loss wait'\n";
+    let expected = "state can be lost if one node crashes. For production: keep at least 3 nodes running; give w1 \
+                    --data-dir in a rolling restart; run 'nats-ring consistency quorum'; run 'nats-ring on-loss wait'";
     assert!(status.contains(expected), "{status}");
 
     for name in ["w2", "w3", "w4"] {
@@ -177,16 +177,15 @@ async fn a_ring_says_what_its_state_survives_and_what_it_lacks_for_production() 
         ring.spawn(name, &format!("{PATIENT} --partitions 8 --sync --data-dir {}", data_dir.display()), SCRIPTED);
     }
 
-    ring.billing
-        .wait_for_line("status", "but not a restart of all nodes. For production: give w1 --data-dir; run")
-        .await;
+    ring.billing.wait_for_line("status", "but not a restart of all nodes. For production: give w1 --data-dir").await;
     assert!(!ring.node("w2").log().contains(WARNING));
 
     drain(ring.node("w1")).await;
     ring.billing.run("consistency quorum", 0).await;
     ring.billing.run("on-loss wait", 0).await;
 
-    let summary = "state survives the loss of a node, a restart of all nodes and a power failure";
+    let summary =
+        "state survives the loss of a node and a restart of all nodes; a power failure is no worse than a restart";
     shows(ring.node("w2"), "/v1/overview", &format!(r#""durability":{{"summary":"{summary}","missing":[]}}"#)).await;
 
     let status: Value = serde_json::from_str(&ring.billing.run("status --json", 0).await).unwrap();

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use axum::extract::{Request, State};
-use axum::http::Uri;
+use axum::http::header::{ACCEPT, ACCESS_CONTROL_ALLOW_ORIGIN, ORIGIN};
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use serde_json::{Value, json};
@@ -54,18 +55,26 @@ async fn while_starting(State(mut started): State<AppReceiver>, uri: Uri, reques
 
     match app {
         Some(app) => app.handle(request).await,
-        None if request.headers().contains_key("last-event-id") => reconnect_later(),
+        None if wants_events(request.headers()) => reconnect_later(request.headers()),
         None => not_ready(),
     }
 }
 
+fn wants_events(headers: &HeaderMap) -> bool {
+    headers.contains_key("last-event-id") || headers.get(ACCEPT).is_some_and(|accepted| accepted == "text/event-stream")
+}
+
 /// A browser reconnects after an event stream has ended, but gives up after an error status. The stream has no event,
 /// so it suits any watch, and any origin may read it.
-fn reconnect_later() -> Response {
-    let headers =
-        [("content-type", "text/event-stream"), ("cache-control", "no-store"), ("access-control-allow-origin", "*")];
+fn reconnect_later(request: &HeaderMap) -> Response {
+    let headers = [
+        ("content-type", "text/event-stream"),
+        ("cache-control", "no-store"),
+        ("access-control-allow-credentials", "true"),
+    ];
+    let origin = request.get(ORIGIN).map(|origin| [(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone())]);
 
-    (headers, "retry: 1000\n: this node is still starting\n").into_response()
+    (headers, origin, "retry: 1000\n: this node is still starting\n").into_response()
 }
 
 #[cfg(test)]
@@ -75,18 +84,24 @@ mod tests {
 
     use super::*;
 
-    async fn watch_with(header: &str) -> Response {
+    async fn watch_with(header: &str, value: &str) -> Response {
         let (_app, started) = watch::channel(None);
-        let request = Request::get("/v1/watch/view?key=a").header(header, "1").body(Body::empty()).unwrap();
+        let request = Request::get("/v1/watch/view?key=a")
+            .header(header, value)
+            .header(ORIGIN, "https://shop.example")
+            .body(Body::empty())
+            .unwrap();
 
         while_starting(State(started), request.uri().clone(), request).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_start_gives_a_reconnecting_watch_an_empty_stream_and_other_requests_an_error() {
-        assert_eq!(watch_with("x-other").await.status(), 503);
+        assert_eq!(watch_with("accept", "*/*").await.status(), 503);
+        assert_eq!(watch_with("accept", "text/event-stream").await.status(), 200);
 
-        let response = watch_with("last-event-id").await;
+        let response = watch_with("last-event-id", "1").await;
+        assert_eq!(response.headers()[ACCESS_CONTROL_ALLOW_ORIGIN], "https://shop.example");
         assert_eq!(response.status(), 200);
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         assert!(to_bytes(response.into_body(), 100).await.unwrap().starts_with(b"retry: 1000\n"));

@@ -162,6 +162,11 @@ impl HttpConnections {
             }
 
             let Some((buffers, keep_alive)) = Box::pin(self.admit(slot, &idle.unread)).await else {
+                // A browser tries again after a closed connection, but gives up after an error status.
+                if is_reconnecting_watch(&idle.unread) {
+                    return;
+                }
+
                 return Box::pin(reject(idle.stream)).await;
             };
 
@@ -447,6 +452,12 @@ fn is_probe(start: &[u8]) -> bool {
     PROBE_PATHS.iter().any(|path| matches!(target.strip_prefix(path.as_bytes()), Some([b' ' | b'?', ..])))
 }
 
+fn is_reconnecting_watch(start: &[u8]) -> bool {
+    const HEADER: &[u8] = b"\nlast-event-id:";
+
+    start.starts_with(b"GET /v1/watch") && start.windows(HEADER.len()).any(|window| window.eq_ignore_ascii_case(HEADER))
+}
+
 /// Responds with `overloaded` and closes the connection, without the buffers that parsing the request would need.
 async fn reject(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let message =
@@ -509,6 +520,13 @@ mod tests {
 
         client.read_exact(&mut vec![0; written.min(320 << 10)]).await.unwrap();
         tokio::time::timeout(Duration::from_secs(20), server.writable()).await.unwrap().unwrap();
+    }
+
+    #[test]
+    fn only_a_watch_with_an_event_id_counts_as_reconnecting() {
+        assert!(is_reconnecting_watch(b"GET /v1/watch/view?key=a HTTP/1.1\r\nLast-Event-ID: 1\r\n\r\n"));
+        assert!(!is_reconnecting_watch(b"GET /v1/watch/view?key=last-event-id: HTTP/1.1\r\n\r\n"));
+        assert!(!is_reconnecting_watch(b"GET /v1/keys/a HTTP/1.1\r\nlast-event-id: 1\r\n\r\n"));
     }
 
     /// One event per second.

@@ -24,6 +24,12 @@ pub enum ConsumerError {
 }
 
 impl ConsumerError {
+    /// Whether an election may be the cause.
+    #[cfg(feature = "cli")]
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Self::JetStream(_))
+    }
+
     pub(super) fn unsuitable(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self::Unsuitable { problem: problem.into(), remedy: remedy.into() }
     }

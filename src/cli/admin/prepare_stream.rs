@@ -7,7 +7,8 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::output::CommandResult;
 use crate::cli::common::setting_flags::described_flags;
 use crate::config::parse;
-use crate::consumer::StreamSetup;
+use crate::connect::despite_elections;
+use crate::consumer::{ConsumerError, StreamSetup};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 --consume reads any stream as it is. Use this command only if one node cannot read all messages.
@@ -44,7 +45,9 @@ pub(in crate::cli) async fn run(args: PrepareStreamArgs) -> CommandResult {
     let setup = args.subject.into_iter().fold(StreamSetup::new(args.stream), StreamSetup::subject);
     let setup = partitions.into_iter().fold(setup, StreamSetup::partitions);
     let setup = args.into.into_iter().fold(setup, StreamSetup::into_mirror);
-    let plan = setup.plan(&args.client.connect().await?).await?;
+
+    let nats = args.client.connect().await?;
+    let plan = despite_elections(&nats, || setup.plan(&nats), ConsumerError::is_transient).await?;
     if !args.dry_run {
         plan.apply().await?;
     }

@@ -11,8 +11,9 @@ use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
 use crate::client::RingClient;
-use crate::connect::Connection;
+use crate::connect::{Connection, despite_elections};
 use crate::consumer::StreamOrigin;
+use crate::coord::StoreError;
 use crate::rpc::CallError;
 use crate::state::{STATE_KIND, StateBackupClient};
 use crate::types::{PartitionId, RingName};
@@ -66,7 +67,8 @@ impl RingConnection {
     }
 
     pub(super) async fn read_origin(&self, id: Uuid) -> Result<StreamOrigin, CliError> {
-        let origin = StreamOrigin::read(&self.nats, &self.name, id).await;
+        let read = || StreamOrigin::read(&self.nats, &self.name, id);
+        let origin = despite_elections(&self.nats, read, |error| error.is::<StoreError>()).await;
 
         origin.map_err(|error| CliError::new(Code::TryAgain, format!("cannot read the ring's progress: {error}")))
     }

@@ -33,7 +33,7 @@ use client_thread::ClientThread;
 use futures::FutureExt;
 pub(super) use heartbeat_watch::spawn_heartbeat_watch;
 use payload_query::PayloadQuery;
-use startup::{check_jetstream, connect_with_retry, is_account_info, jetstream_context};
+use startup::{JetStreamWait, check_jetstream, connect_with_retry, is_account_info, jetstream_context};
 
 /// How long to wait for JetStream on a client supplied by the caller.
 const SUPPLIED_CLIENT_WAIT: Duration = Duration::from_secs(30);
@@ -75,7 +75,7 @@ struct ConnectionInner {
     payload_limit_outdated: Arc<Notify>,
     clustered: bool,
     /// Replaces the startup timeout in the waits for JetStream.
-    jetstream_timeout: OnceLock<Duration>,
+    cluster_timeout: OnceLock<Duration>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -111,7 +111,7 @@ impl Connection {
         let connection = Self::open_core(options).await?;
 
         if connection.is_clustered() {
-            connection.inner.jetstream_timeout.get_or_init(|| cluster_timeout);
+            connection.inner.cluster_timeout.get_or_init(|| cluster_timeout);
         }
 
         connection.wait_for_jetstream(started).await?;
@@ -197,7 +197,7 @@ impl Connection {
             inbox: inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?,
             link: LinkMonitor::start(client.clone(), Arc::clone(&events)),
             clustered: server.cluster.is_some() || resolved.as_ref().is_some_and(|resolved| resolved.domain.is_some()),
-            jetstream_timeout: OnceLock::new(),
+            cluster_timeout: OnceLock::new(),
             client,
             events,
             resolved,
@@ -230,8 +230,8 @@ impl Connection {
         };
 
         let domain = self.configured_domain();
-        let max_wait = self.jetstream_timeout();
-        let check = || check_jetstream(self.client(), &self.inner.events, &servers, domain, max_wait, started);
+        let limits = JetStreamWait { without_responders: self.startup_timeout(), otherwise: self.jetstream_timeout() };
+        let check = || check_jetstream(self.client(), &self.inner.events, &servers, domain, limits, started);
 
         self.on_server_that_answers(&self.jetstream_probe("INFO", is_account_info), check).await
     }
@@ -346,7 +346,12 @@ impl Connection {
 
     /// How long a client waits for JetStream to work.
     pub(crate) fn jetstream_timeout(&self) -> Duration {
-        self.inner.jetstream_timeout.get().copied().unwrap_or_else(|| self.startup_timeout())
+        self.cluster_timeout().unwrap_or_else(|| self.startup_timeout())
+    }
+
+    /// The longer wait for JetStream, if the connection was opened patiently to a cluster.
+    pub(crate) fn cluster_timeout(&self) -> Option<Duration> {
+        self.inner.cluster_timeout.get().copied()
     }
 
     /// Whether a failure of JetStream may end by itself. A request for a bucket that NATS has denied fails in the same

@@ -125,13 +125,21 @@ pub(super) fn is_account_info(response: &[u8]) -> bool {
     matches!(serde_json::from_slice(response), Ok(Response { error: None }))
 }
 
+/// How long to wait for JetStream.
+#[derive(Clone, Copy)]
+pub(super) struct JetStreamWait {
+    /// Servers respond during an election, so this points to a wrong domain or to a server without JetStream.
+    pub(super) without_responders: Duration,
+    pub(super) otherwise: Duration,
+}
+
 /// Waits for JetStream by requesting the account statistics, the cheapest request that needs it to work.
 pub(super) async fn check_jetstream(
     client: &Client,
     events: &ConnectionEvents,
     servers: &str,
     domain: Option<&str>,
-    max_wait: Duration,
+    limits: JetStreamWait,
     started: Instant,
 ) -> Result<(), ConnectError> {
     let jetstream = jetstream_context(client, domain, JETSTREAM_TIMEOUT);
@@ -148,6 +156,9 @@ pub(super) async fn check_jetstream(
         if let Some(reason) = events.permissions_violation() {
             return Err(ConnectError::Forbidden { servers, reason });
         }
+
+        let has_responders = error.kind() != AccountErrorKind::JetStreamUnavailable;
+        let max_wait = if has_responders { limits.otherwise } else { limits.without_responders };
 
         // The request may arrive before the servers of a cluster, or a leaf node and its hub, have found each other.
         let server = client.server_info();

@@ -96,6 +96,7 @@ impl ConsumerApi<'_> {
 
         loop {
             let page: Page<ConsumerInfo> = self.client.query(&endpoint, json!({ "offset": all.listed() })).await?;
+            let page = page.without_repeats(|consumer| &consumer.name);
             let is_empty = page.listed() == 0;
 
             all.items.extend(page.items);

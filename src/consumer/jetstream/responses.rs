@@ -296,6 +296,12 @@ pub(crate) struct Page<T> {
 }
 
 impl<T> Page<T> {
+    /// The server lists one whose replicas are all offline in both places.
+    pub(crate) fn without_repeats(mut self, name_of: fn(&T) -> &str) -> Self {
+        self.missing.retain(|name| self.items.iter().all(|item| name_of(item) != name));
+        self
+    }
+
     /// How much of `total` the page covers.
     pub(crate) fn listed(&self) -> usize {
         self.items.len() + self.missing.len()
@@ -373,6 +379,14 @@ mod tests {
         assert!(!has_config(json!({ "type": "io.nats.jetstream.api.v1.consumer_create_response" })));
         assert!(!has_config(json!({ "config": null })));
         assert!(has_config(json!({ "config": { "name": "c" } })));
+    }
+
+    #[test]
+    fn a_page_counts_a_silent_and_an_offline_consumer_once_each() {
+        let page = json!({ "consumers": [{ "name": "offline" }], "missing": ["offline", "silent"] });
+        let page = from_value::<Page<ConsumerInfo>>(page).unwrap().without_repeats(|consumer| &consumer.name);
+
+        assert_eq!((page.listed(), page.missing), (2, vec!["silent".to_owned()]));
     }
 
     #[test]

@@ -173,6 +173,7 @@ async fn reject_if_copied(client: &StreamClient, name: &str) -> Result<(), Consu
             page => page?,
         };
 
+        let page = page.without_repeats(|stream| &stream.config.name);
         reject_copies_on(&page, name)?;
 
         offset += page.listed();
@@ -190,7 +191,7 @@ fn reject_copies_on(page: &Page<StreamInfo>, name: &str) -> Result<(), ConsumerE
 
     if let Some(silent) = page.missing.first() {
         let problem = format!("stream {} does not respond, and may be a copy of {name}", json!(silent));
-        return Err(ConsumerError::unsuitable(problem, "try again when it has a leader, or add --into"));
+        return Err(ConsumerError::JetStream(format!("{problem}: try again when it has a leader, or add --into")));
     }
 
     Ok(())

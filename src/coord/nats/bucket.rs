@@ -81,13 +81,15 @@ async fn open_existing(jetstream: &Context, bucket: &str) -> Result<kv::Store, B
     })
 }
 
-/// Retries `attempt` until it succeeds or fails permanently, for at most the connection's JetStream timeout or
-/// `CLUSTER_WAIT_MAX`, whichever is shorter.
+/// Retries `attempt` until it succeeds or fails permanently, for at most the connection's startup timeout or
+/// `CLUSTER_WAIT_MAX`, whichever is shorter. A patient connection has its own limit.
 async fn with_retries<T, F>(connection: &Connection, bucket: &str, attempt: impl Fn() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, BucketError>>,
 {
-    let deadline = Instant::now() + connection.jetstream_timeout().min(CLUSTER_WAIT_MAX);
+    let max_wait = connection.cluster_timeout().unwrap_or(connection.startup_timeout().min(CLUSTER_WAIT_MAX));
+    let deadline = Instant::now() + max_wait;
+
     loop {
         match attempt().await {
             Ok(found) => return Ok(found),

@@ -9,7 +9,10 @@ use super::alerts;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
-use crate::consumer::{LetterSelection, Redrive, RelayCommand, StartPosition, command_relay, is_subject_pattern};
+use crate::connect::despite_elections;
+use crate::consumer::{
+    ConsumerError, LetterSelection, Redrive, RelayCommand, StartPosition, command_relay, is_subject_pattern,
+};
 use crate::health::ConsumerReport;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
@@ -142,7 +145,9 @@ async fn redrive(RedriveArgs { subject, sequences, force, client }: RedriveArgs)
     let ring = &client.platform;
     let (stream, subject) = dead_letter_route(&client).await?;
     let nats = client.connect().await?;
-    let redrive = Redrive::new(&nats, ring, &stream, &subject, force).await?;
+
+    let prepare = || Redrive::new(&nats, ring, &stream, &subject, force);
+    let redrive = despite_elections(&nats, prepare, ConsumerError::is_transient).await?;
 
     let mut moved = 0_u64;
     let outcome = redrive.run(&selection, &mut moved).await;

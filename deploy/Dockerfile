@@ -9,6 +9,8 @@ FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN make build-release
+# Where users of the image can ask for the source of glibc.
+ARG SOURCE_CONTACT
 RUN scripts/licences.sh /image/licenses
 # The root certificates verify servers whose certificates come from a public CA.
 RUN mkdir -p /image /volumes/data /volumes/tmp \

@@ -1,6 +1,7 @@
 """Prints the licences and notices of the crates in the program, for the target that the argument names."""
 
 import json
+import os
 import platform
 import re
 import shutil
@@ -26,7 +27,7 @@ library, install that library and run `make dist` in the source of nats-ring.
 
 Written offer: for at least three years after you received this program, its distributor will give you on request the
 complete source of that version of the library and of this release of nats-ring, for no more than the cost of providing
-it.
+it. Send the request to {contact}.
 """
 # Each prints the source package of the installed C library, on the systems that have it.
 GLIBC_PACKAGE_QUERIES = [
@@ -86,7 +87,10 @@ def main() -> None:
         for notice in sorted(notices(package)):
             names_by_notice[notice].append(package["name"])
 
-    lines = [GLIBC_NOTICE.format(library=describe_glibc())] if "-linux-gnu" in sys.argv[1] else []
+    contact = os.environ.get("SOURCE_CONTACT") or "whoever gave you the program"
+    glibc_notice = GLIBC_NOTICE.format(library=describe_glibc(), contact=contact)
+
+    lines = [glibc_notice] if "-linux-gnu" in sys.argv[1] else []
     lines += ["nats-ring contains the Rust standard library (MIT OR Apache-2.0) and these crates:", ""]
     lines += [describe(package) for package in packages]
     for notice, names in names_by_notice.items():

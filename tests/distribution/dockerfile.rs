@@ -96,7 +96,7 @@ impl Builder {
                 sandbox.environment.insert(name.to_owned(), value.to_owned());
             }
             ("ENTRYPOINT", words) => image.entrypoint = serde_json::from_str(words).unwrap(),
-            ("EXPOSE", _) | ("STOPSIGNAL", "SIGTERM") => {}
+            ("EXPOSE" | "ARG", _) | ("STOPSIGNAL", "SIGTERM") => {}
             _ => panic!("unsupported instruction: {line}"),
         }
     }

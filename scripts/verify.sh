@@ -58,7 +58,7 @@ checks() {
     # The exclusive tests run one at a time, which leaves a core for the simulation and the slow linters.
     steps format-check deny build-checks &&
         beside "faults-short" "lint previous" &&
-        beside "test-long" "sim-short clippy api docs light" &&
+        beside "test-long" "sim-short clippy api docs" &&
         steps busy-short
 }
 
@@ -73,7 +73,7 @@ release_check() {
         fi
     done
 
-    beside "build-release" "previous-all features" &&
+    beside "build-release" "previous-all light features" &&
         steps bench-check bench-short test-dist &&
         beside "test-release faults" "test-install" "sim-long" &&
         steps busy large test-kubernetes

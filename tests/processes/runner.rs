@@ -81,9 +81,10 @@ fn each_test_is_in_a_tier_that_builds_its_program() {
         ("lib::cache::a_test", Tier::Test),
         ("new_program::a_test", Tier::Test),
         ("processes::manual::a_test", Tier::Test),
-        ("processes::node_memory::a_test", Tier::Checks),
+        ("processes::admission::a_test", Tier::Checks),
         ("processes::workers::any_stream::a_test::oldest", Tier::Checks),
-        ("faults::slow_links::a_test", Tier::Checks),
+        ("faults::crash::a_test", Tier::Checks),
+        ("faults::slow_links::a_test", Tier::ReleaseCheck),
         ("faults::rolling_upgrade::from_0_6::a_test", Tier::Checks),
         ("faults::rolling_upgrade::from_0_5::a_test", Tier::ReleaseCheck),
         ("processes::stateful_members::from_0_3::a_test", Tier::ReleaseCheck),
@@ -97,6 +98,6 @@ fn each_test_is_in_a_tier_that_builds_its_program() {
 
 #[test]
 fn a_prefix_that_matches_no_test_of_its_program_is_reported() {
-    assert_eq!(tiers::stale_prefix(&["ui::a_test"]), None);
+    assert_eq!(tiers::stale_prefix(&["model::a_test"]), None);
     assert!(tiers::stale_prefix(&["processes::a_test"]).is_some_and(|prefix| prefix.starts_with("processes::")));
 }

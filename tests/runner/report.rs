@@ -1,12 +1,14 @@
 //! Prints a line for each finished test, and the summary.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::execution::Outcome;
 
 const SLOWEST_SHOWN: usize = 10;
+const SLOWEST_MODULES_SHOWN: usize = 15;
 
 pub struct Report {
     total: usize,
@@ -49,6 +51,23 @@ impl Report {
         tests.iter().map(|test| format!("{:6.1}s {}", test.duration.as_secs_f64(), test.name)).collect()
     }
 
+    /// A line for each of the modules whose tests took longest in total, slowest first.
+    fn slowest_modules(&self) -> Vec<String> {
+        let finished = self.finished.lock().unwrap();
+        let mut totals = BTreeMap::<&str, Duration>::new();
+
+        for test in finished.iter() {
+            let module = test.name.rsplit_once("::").map_or("", |(module, _)| module);
+            *totals.entry(module).or_default() += test.duration;
+        }
+
+        let mut totals = Vec::from_iter(totals);
+        totals.sort_by_key(|(_, total)| Reverse(*total));
+        totals.truncate(SLOWEST_MODULES_SHOWN);
+
+        totals.iter().map(|(module, total)| format!("module {module} took {} s", total.as_secs())).collect()
+    }
+
     /// Prints the summary and returns whether the run succeeded.
     pub fn finish(self, allows_skips: bool) -> bool {
         let mut passed = 0;
@@ -56,6 +75,7 @@ impl Report {
         let mut skipped = 0;
 
         println!("\nslowest tests (those without servers run at low priority):\n{}", self.slowest().join("\n"));
+        println!("\n{}", self.slowest_modules().join("\n"));
         println!("\nfinished in {} s", self.started.elapsed().as_secs());
 
         for FinishedTest { name, outcome, .. } in self.finished.into_inner().unwrap() {

@@ -29,7 +29,6 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::examples::an_unreadable_",
     "processes::workers::stateful::examples::counts_survive_",
     "processes::workers::stateful::failing_handlers::",
-    "processes::workers::stateful::generated::",
     "processes::workers::stateful::job_frameworks::",
     "processes::workers::stateful::recipes::",
     "processes::workers::stateful::saga::",
@@ -44,8 +43,6 @@ const CHECKS: &[&str] = &[
     "memory::determinism::",
     "memory::garbage_collection::",
     "memory::loading::skewed_reads_",
-    "memory::planner::histories_",
-    "memory::planner::replicated_histories_",
     "memory::planner::the_largest_ring_",
     "memory::slow_drain::",
     "memory::small_nodes::",
@@ -53,7 +50,6 @@ const CHECKS: &[&str] = &[
     "memory::warm_start::",
     "memory::withdrawal::withdrawals_at_any_moment_",
     "processes::admission::",
-    "processes::node_memory::",
     "processes::workers::exclusive::",
     "processes::workers::stateful::faults::",
     "processes::workers::stateful::isolation::resources::",
@@ -75,7 +71,6 @@ const CHECKS: &[&str] = &[
     "processes::journal::",
     "processes::membership::",
     "processes::nats_changes::",
-    "processes::postgres::failover::",
     "processes::postgres::tls::",
     "processes::rejoin::",
     "processes::release_flush::",
@@ -106,15 +101,22 @@ const CHECKS: &[&str] = &[
     "processes::workers::streams::stalls::",
 ];
 
-/// Name prefixes of the tests that are left to `make release-check`. Each group takes minutes, and the second tier has
-/// shorter tests of the same code.
+/// Name prefixes of the tests that are left to `make release-check`. Each group takes a minute or more, most of them
+/// need the machine to themselves, and the second tier has shorter tests of the same code.
 const RELEASE_CHECK: &[&str] = &[
+    "faults::drill::",
+    "faults::edited_bucket::",
     "faults::moves::",
-    "faults::partial_network::nodes::",
-    "faults::slow_links::saturation::",
-    "faults::slow_links::sweep::",
-    "memory::planner::histories_of_",
-    "processes::postgres::failover::an_old_connection_",
+    "faults::partial_network::",
+    "faults::slow_links::",
+    "memory::planner::histories_",
+    "memory::planner::replicated_histories_",
+    "processes::admission::peak::",
+    "processes::node_memory::",
+    "processes::postgres::failover::",
+    "processes::workers::exclusive::no_message_of_a_prepared_",
+    "processes::workers::stateful::generated::",
+    "ui::a_large_ring_",
 ];
 
 /// Ends the name of a test that repeats another on the oldest supported server, which `make test` does not install.

@@ -31,6 +31,8 @@ ALL_TARGETS := --all-targets --features baselines --test campaign --test runner 
 TEST_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
 # The counts in benches/instructions.rs are those of an incremental build, which sccache rejects.
 BENCH_CARGO := RUSTC_WRAPPER= CARGO_INCREMENTAL=1 $(TEST_CARGO)
+# Runs a command that can reach only its own loopback interface.
+WITHOUT_NETWORK := bwrap --dev-bind / / --unshare-net --die-with-parent
 # Makes two targets at once. Their recipes clear MAKEFLAGS, so that cargo keeps its own number of jobs.
 BOTH := --no-print-directory -j2
 
@@ -64,7 +66,7 @@ test: ## tier 1: test every feature, with real NATS servers; ONLY='http lib::cac
 test-long: install clients previous ### run the remaining tests and the upgrade from the previous release; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --tier=checks $(ONLY)
 
-test-release: install previous-all ### run the longest tests and the upgrades from the older releases; takes ONLY
+test-release: install clients previous-all ### run the longest tests and the upgrades from the older releases; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --tier=release-check $(ONLY)
 
 test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, Chromium and others
@@ -169,16 +171,17 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 pgo: install ### build target/pgo/nats-ring with profile-guided optimisation; needs llvm-profdata
 	scripts/pgo.sh
 
-bench-workers: install clients ### benchmark stream consumers and the sidecar; ONLY='throughput batches sqlite idle retention prepared calls failover memory' ROUNDS=5
+bench-workers: install clients ### benchmark stream consumers and the sidecar; ONLY='throughput batches sqlite idle retention prepared calls failover memory' WRITE=1 ROUNDS=5
 	$(BUILD_BASELINES)
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
-bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale sends isolation jobs watches memory release' ROUNDS=5 BASELINE=<another target/release>
+bench-state: install ### benchmark stateful workers; ONLY='restate sidecars library scale sends isolation jobs watches memory release' WRITE=1 ROUNDS=5 BASELINE=<another target/release>
 	$(BUILD_BASELINES)
-	python3 -B benches/table/state_rates.py $(ONLY)
+	scripts/restate.sh
+	$(WITHOUT_NETWORK) python3 -B benches/table/state_rates.py $(ONLY)
 
-bench-backup: install build-release ### benchmark export and import against batches
+bench-backup: install build-release ### benchmark export and import against batches; WRITE=1
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' python3 -B benches/table/backup.py
 
 bench-ui: install build-release ### cost of an open web UI for the node and the browser; NODES=3 PARTITIONS=64
@@ -313,18 +316,22 @@ sim_campaigns = printf '%s\n' $(1) | xargs -I {} env SIM_SEEDS={} $(TEST_CARGO) 
 sim-long: ### run the simulation's seeds of `make release-check`
 	$(call sim_campaigns,601..1001 4000000020..4000000090 5000000030..5000000150)
 	$(call sim_campaigns,6000000030..6000000120 7000000010..7000000040 8000000010..8000000060)
+	SIM_STATE_SEEDS=36..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+	$(MAKE) --no-print-directory sim-sends SEEDS=56..126
+	$(MAKE) --no-print-directory sim-streams SEEDS=70..150
+	$(MAKE) --no-print-directory sim-memory SEEDS=56..126
 
 sim-short: ### run the simulation's seeds of `make checks`, which include every regression seed and guard seed
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	$(call sim_campaigns,501..601 4000000000..4000000020 5000000000..5000000030)
 	$(call sim_campaigns,6000000000..6000000030 7000000000..7000000010 8000000000..8000000010)
-	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
-	$(MAKE) --no-print-directory sim-sends SEEDS=6..126
+	SIM_STATE_SEEDS=6..36 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+	$(MAKE) --no-print-directory sim-sends SEEDS=6..56
 	$(MAKE) --no-print-directory sim-jobs SEEDS=6..66
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
-	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
+	SIM_STREAM_SEEDS=10..70 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	$(MAKE) --no-print-directory sim-streams SEEDS=1000010..1000040
-	SIM_MEMORY_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
+	SIM_MEMORY_SEEDS=6..56 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.
 bench-short: install

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ground import PROGRAM, VALUE, Ground, Ring, batch_bodies, output
-from workers import ROUNDS, spread
+from workers import RATE, ROUNDS, report_rounds
 
 SIZES = [100_000, 1_000_000]
 BATCH_COMMANDS = 2000
@@ -57,10 +57,9 @@ def compare(name: str, entries: int, command: Command, batches: Work, prepare: W
 
     rounds = [(rate(command.run), rate(batches)) for _ in range(ROUNDS + 1)][1:]
     ours, baselines = ([pair[side] for pair in rounds] for side in (0, 1))
-    ratios = [result / baseline for result, baseline in rounds]
 
-    rates = f"{spread(ours, 0)}/s beside batches at {spread(baselines, 0)}/s"
-    print(f"{name} of {entries:,}: {rates}; ratio {spread(ratios)}; peak {command.peak_bytes / 1e6:.0f} MB", flush=True)
+    report_rounds(f"`{name}` of {entries:,} entries", ours, "HTTP batches", baselines, RATE)
+    print(f"peak memory of the command: {command.peak_bytes / 1e6:.0f} MB", flush=True)
 
 
 def measure(entries: int) -> None:

@@ -1,7 +1,13 @@
-// One acknowledging nats.js consumer with the client's defaults, for workers.py. It prints its count when that changes.
+// One nats.js consumer, for workers.py. It prints its count when that changes. Like the ring, it pulls 2,048 messages and
+// records its progress in bulk, so a crash repeats some messages.
 // CommonJS, because only `require` finds the client through NODE_PATH.
-const { jetstream, jetstreamManager } = require("@nats-io/jetstream");
+const { AckPolicy, jetstream, jetstreamManager } = require("@nats-io/jetstream");
 const { connect } = require("@nats-io/transport-node");
+
+const PULL_MESSAGES = 2048;
+const MESSAGES_PER_ACK = 500;
+// The server's default of 1,000 would end each pull early.
+const UNACKNOWLEDGED_MAX = 4 * PULL_MESSAGES;
 
 let handled = 0;
 let printed = -1;
@@ -10,14 +16,19 @@ let printed = -1;
 async function consume(servers) {
   const connection = await connect({ servers });
   const manager = await jetstreamManager(connection);
-  await manager.consumers.add("BENCH", { durable_name: "plain", ack_policy: "explicit" });
+  const config = { durable_name: "plain", ack_policy: AckPolicy.All, max_ack_pending: UNACKNOWLEDGED_MAX };
+  await manager.consumers.add("BENCH", config);
 
   const consumer = await jetstream(connection).consumers.get("BENCH", "plain");
 
-  for await (const message of await consumer.consume()) {
-    handled += 1;
-    message.ack();
-  }
+  await consumer.consume({
+    max_messages: PULL_MESSAGES,
+    /** @param {{ack: () => void}} message @returns {void} */
+    callback(message) {
+      handled += 1;
+      if (handled % MESSAGES_PER_ACK === 0) message.ack();
+    },
+  });
 }
 
 setInterval(() => {

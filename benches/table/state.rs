@@ -1,6 +1,6 @@
 //! The programs with which `state_rates.py` measures stateful rings.
 //!
-//! - `node NATS RING NODE` is a node with a Rust counter. Its operation `arm` also sets a timer.
+//! - `node NATS RING NODE DATA_DIR` is a node with a Rust counter. Its operation `arm` also sets a timer.
 //! - `fill NATS RING KEYS` gives each key a state and a timer.
 //! - `add NATS RING KEYS SECONDS` has 64 callers add to those keys, and prints the calls per second.
 //! - `pass NATS RING HOPS` starts a chain of sends at each of 1,000 keys, and prints the sends per second.
@@ -31,7 +31,7 @@ pub(crate) fn run(arguments: &[&str]) -> Done {
     let single_thread = || Builder::new_current_thread().enable_all().build();
 
     match *arguments {
-        ["node", nats, ring, name] => Runtime::new()?.block_on(node(nats, ring, name)),
+        ["node", nats, ring, name, data_dir] => Runtime::new()?.block_on(node(nats, ring, name, data_dir)),
         ["fill", nats, ring, keys] => single_thread()?.block_on(fill(nats, ring, keys.parse()?)),
         ["add", nats, ring, keys, seconds] => {
             single_thread()?.block_on(add(nats, ring, keys.parse()?, Duration::from_secs(seconds.parse()?)))
@@ -100,9 +100,9 @@ fn pass_on(turn: &mut Turn<i64>, (number, hops): (u64, u64)) -> Result<Bytes, Se
     Ok(Bytes::new())
 }
 
-async fn node(nats: &str, ring: &str, name: &str) -> Done {
+async fn node(nats: &str, ring: &str, name: &str, data_dir: &str) -> Done {
     let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(name)?);
-    Ok(Stateful::new(Counter).jobs([("echo", 64)]).start(node).await?.wait().await?)
+    Ok(Stateful::new(Counter).data_dir(data_dir).jobs([("echo", 64)]).start(node).await?.wait().await?)
 }
 
 async fn connect(nats: &str, ring: &str) -> Done<RingClient> {

@@ -16,8 +16,10 @@ from typing import Any
 from urllib.request import urlopen
 
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
+from pages import report
+from restate import start_restate
 from watchers import connect, encode_call, open_watch, read_event, read_reply, watching
-from workers import ROUNDS, compare, create_stream, wait_for_ring
+from workers import MICROS, ROUNDS, compare, create_stream, production_flags, require_quorum, wait_for_ring
 
 SECONDS = 2
 # Each key is read three times.
@@ -34,11 +36,11 @@ TURN = '{"key":"key-%d","id":"0123456789abcdef0123456789abcdef","timer":null,"bo
 
 def post_rate(port: int, path: str, connections: int, keys: int, body: str) -> float:
     load = ["-t1", f"-c{connections}", f"-d{SECONDS}s", "-s", HERE / "calls.lua"]
-    report = output("wrk", *load, f"http://127.0.0.1:{port}{path}", "--", keys, body)
-    if "Non-2xx" in report or "Socket errors" in report:
-        raise OSError(report)
+    summary = output("wrk", *load, f"http://127.0.0.1:{port}{path}", "--", keys, body)
+    if "Non-2xx" in summary or "Socket errors" in summary:
+        raise OSError(summary)
 
-    return number_in(r"Requests/sec:\s+([\d.]+)", report)
+    return number_in(r"Requests/sec:\s+([\d.]+)", summary)
 
 
 def start_sidecars(
@@ -48,6 +50,9 @@ def start_sidecars(
     ports = {f"w{number}": (free_port(), free_port()) for number in range(3)}
     for name, (port, worker_port) in ports.items():
         node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
+        if "--state" in flags:
+            node += production_flags(ground)
+
         worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", "node", ROOT / "examples/workers" / example]
         ground.start(program, "sidecar", *node, *flags, *worker)
 
@@ -65,8 +70,9 @@ def sidecars() -> None:
         stateful = start_sidecars(ground, "stateful", "stateful.js", "--state")
         plain = start_sidecars(ground, "plain", "counter.js")
         compare(
-            "calls/s to a Node.js counter, with and without --state",
+            "Calls to the example `stateful.js`",
             lambda: post_rate(stateful["w0"][0], "/v1/call/add", 64, 1000, CALL),
+            "A sidecar without `--state`",
             lambda: post_rate(plain["w0"][0], "/v1/call/add", 64, 1000, CALL),
         )
 
@@ -75,8 +81,9 @@ def sidecars() -> None:
 
         def hot_key(through: str) -> None:
             compare(
-                f"calls/s for one key at {'its owner' if through == owner else 'another node'}, and to its worker",
+                f"Calls for one key, at {'its owner' if through == owner else 'another node'}",
                 lambda: post_rate(stateful[through][0], "/v1/call/add", 64, 1, CALL),
+                "The worker alone, one call at a time",
                 lambda: post_rate(stateful[owner][1], "/call/add", 1, 1, TURN),
             )
 
@@ -92,9 +99,11 @@ class RustRing:
         self.ground, self.name, self.keys, self.kills = ground, name, keys, 0
         self.pids = [self.start(number) for number in range(3)]
         wait_for_ring(ground, name, 3)
+        require_quorum(ground, name)
 
     def start(self, number: int) -> int:
-        return self.ground.start(self.program, "state", "node", self.ground.nats, self.name, f"n{number}")
+        data_dir = self.ground.folder / f"{self.name}-{number}"
+        return self.ground.start(self.program, "state", "node", self.ground.nats, self.name, f"n{number}", data_dir)
 
     def run(self, program: str, *arguments: object) -> str:
         return output(BARE, "state", program, self.ground.nats, self.name, *arguments)
@@ -130,11 +139,12 @@ class RustRing:
 def library() -> None:
     with Ground() as ground:
         stateful = RustRing(ground, "stateful", 1000)
-        cache = Ring(ground, 3)
+        cache = Ring(ground, 3, with_log=True)
         quorum = ["--consistency", "quorum"]
         compare(
-            "calls/s to a Rust handler, and quorum writes/s to the cache",
+            "Library calls to a Rust handler",
             stateful.rate,
+            "`quorum` writes to a cache with a log",
             lambda: cache.bench(64, *quorum, writes=True, keys=1000)["per_second"],
         )
 
@@ -144,13 +154,55 @@ def scale() -> None:
         large = RustRing(ground, "large", 1_000_000)
         small = RustRing(ground, "small", 100_000)
 
-        print(f"resident bytes per key and replica: {large.fill():.0f} with 1,000,000, {small.fill():.0f} with 100,000")
-        compare("calls/s with 1,000,000 keys and with 100,000", large.rate, small.rate)
-        compare("seconds from kill -9 until all keys are served", large.failover, small.failover, digits=2)
+        report("Memory of a key with a timer, per replica, among 1,000,000", f"{large.fill():.0f} bytes")
+        small.fill()
+
+        compare("Library calls with 1,000,000 keys", large.rate, "With 100,000 keys", small.rate)
+        compare("Failover with 1,000,000 keys", large.failover, "With 100,000 keys", small.failover, "{:.1f} s")
 
 
-class Bank:
+class AnyBank:
+    """Workers that count their debits and credits."""
+
+    port: int
+    worker_ports: list[int]
+    # The path of an operation, as calls.lua takes it.
+    call_path: str
+
+    def reports(self, path: str = "totals") -> list[Any]:
+        return [json.load(urlopen(f"http://127.0.0.1:{port}/{path}", timeout=10)) for port in self.worker_ports]
+
+    def total(self, name: str) -> int:
+        return sum(totals[name] for totals in self.reports())
+
+    def call_rate(self, operation: str = "add", body: str = CALL, callers: int = 64) -> float:
+        return post_rate(self.port, self.call_path.format(operation), callers, 1000, body)
+
+    def transfer_rate(self, operation: str, body: str = CALL) -> float:
+        """Counts until every debit has had its credit."""
+        credits_before = self.total("credits")
+        started_at = time.monotonic()
+        self.call_rate(operation, body)
+
+        while (credits := self.total("credits")) < self.total("debits"):
+            assert time.monotonic() < started_at + 60, "some credits are missing"
+            time.sleep(0.01)
+
+        return (credits - credits_before) / (time.monotonic() - started_at)
+
+
+class RestateBank(AnyBank):
+    call_path = "/account/key-NUMBER/{}"
+
+    def __init__(self, ground: Ground, syncs: bool) -> None:
+        self.port, totals_port = start_restate(ground, syncs)
+        self.worker_ports = [totals_port]
+
+
+class Bank(AnyBank):
     """Three sidecars with the worker bank.js."""
+
+    call_path = "/v1/call/{}"
 
     def __init__(self, ground: Ground, ring: str, *flags: str, program: str = PROGRAM) -> None:
         ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program)
@@ -159,28 +211,10 @@ class Bank:
         self.supervisor_pid = ground.started_pids[-len(ports)]
         self.worker_ports = [worker_port for _, worker_port in ports.values()]
 
-    def reports(self, path: str = "totals") -> list[Any]:
-        return [json.load(urlopen(f"http://127.0.0.1:{port}/{path}", timeout=10)) for port in self.worker_ports]
-
     def take_delays(self) -> list[float]:
         return [delay for delays in self.reports("delays") for delay in delays]
 
-    def total(self, name: str) -> int:
-        return sum(report[name] for report in self.reports())
-
-    def transfer_rate(self, operation: str, body: str = CALL) -> float:
-        """Counts until every debit has had its credit."""
-        credits_before = self.total("credits")
-        started_at = time.monotonic()
-        post_rate(self.port, f"/v1/call/{operation}", 64, 1000, body)
-
-        while (credits := self.total("credits")) < self.total("debits"):
-            assert time.monotonic() < started_at + 60, "some credits are missing"
-            time.sleep(0.01)
-
-        return (credits - credits_before) / (time.monotonic() - started_at)
-
-    def call_micros(self, operation: str) -> float:
+    def call_micros(self, operation: str = "add") -> float:
         """The median of calls with pauses between them."""
         durations = []
 
@@ -310,10 +344,11 @@ def watches() -> None:
         bank = Bank(ground, "watches")
         bank.port = bank.ports[owner_of_hot_key(ground, "watches")]
 
-        compare("µs from a reply to its event, and of one call", bank.event_micros, lambda: bank.call_micros("add"))
+        compare("Time from a call's reply to its watch event", bank.event_micros, "One call", bank.call_micros, MICROS)
         compare(
-            "calls/s for one key with 1,000 watchers at its owner, and with none",
+            "Calls to a key with 1,000 equal watchers at its owner",
             lambda: bank.hot_key_rate(1000),
+            "No watchers",
             lambda: bank.hot_key_rate(0),
         )
 
@@ -326,7 +361,8 @@ def watches() -> None:
             time.sleep(IDLE_SECONDS)
 
             cores = (cpu_seconds(pid) - seconds_before) / IDLE_SECONDS
-            print(f"a node with 10,000 idle watches: {resident_bytes(pid) / 2**20:.0f} MiB, {cores:.3f} cores")
+            usage = f"{resident_bytes(pid) / 2**20:.0f} MiB and {cores:.2f} cores"
+            report("One of three nodes with 10,000 idle watches of different keys", usage)
 
 
 def sends() -> None:
@@ -338,14 +374,17 @@ def sends() -> None:
         with_sends = Bank(ground, "sends")
 
         compare(
-            "completed transfers/s with sends, and through a stream",
+            "Completed transfers by sends",
             lambda: with_sends.transfer_rate("send"),
+            "The same through a stream",
             lambda: with_stream.transfer_rate("publish"),
         )
         compare(
-            "µs from a turn to its send's turn, and of one call",
+            "Time from a handler to its send's handler",
             lambda: with_sends.delay_micros("send"),
-            lambda: with_sends.call_micros("add"),
+            "One call",
+            with_sends.call_micros,
+            MICROS,
         )
 
 
@@ -360,14 +399,17 @@ def isolation() -> None:
                 return measure()
 
         compare(
-            "completed transfers/s beside a full, failing key, and without one",
+            "Completed transfers beside a full key",
             lambda: beside_failing_key(lambda: congested.transfer_rate("send")),
+            "No full key",
             lambda: healthy.transfer_rate("send"),
         )
         compare(
-            "99th percentile of a send's delay in µs, likewise",
+            "99th percentile of their sends' delay, under full load",
             lambda: beside_failing_key(congested.loaded_send_micros),
+            "No full key",
             healthy.loaded_send_micros,
+            MICROS,
         )
 
 
@@ -375,38 +417,72 @@ def jobs() -> None:
     with Ground() as ground:
         bank = Bank(ground, "jobs")
 
-        def call_rate(ring: Bank) -> Callable[[], float]:
-            return lambda: post_rate(ring.port, "/v1/call/add", 64, 1000, CALL)
-
         compare(
-            "µs from a turn to its job, and of one call",
+            "Time from a handler to its job's handler",
             lambda: bank.delay_micros("job"),
-            lambda: bank.call_micros("add"),
+            "One call",
+            bank.call_micros,
+            MICROS,
         )
-        compare("completed empty jobs/s, and calls/s", lambda: bank.transfer_rate("job"), call_rate(bank))
+        compare("Completed jobs", lambda: bank.transfer_rate("job"), "Calls", bank.call_rate)
 
         delays = [delay for _ in range(ROUNDS) for delay in bank.progress_delays_ms()]
-        print(
-            f"ms from a progress to its event: median {median(delays):.1f}, 99th percentile "
-            f"{quantiles(delays, n=100)[98]:.1f}, for {len(delays):,} of {ROUNDS * STREAMING_JOBS * REPORTS_PER_JOB:,}",
-            flush=True,
+        print(f"{len(delays):,} of {ROUNDS * STREAMING_JOBS * REPORTS_PER_JOB:,} reports reached their watcher")
+        report(
+            "Time from a job's progress to its watcher, with 100 jobs that each report 10 times a second",
+            f"{median(delays):.1f} ms, and {quantiles(delays, n=100)[98]:.0f} ms at the 99th percentile",
         )
 
         parked = Bank(ground, "parked")
         parked.park_jobs()
-        compare("calls/s beside 10,000 running jobs, and beside none", call_rate(parked), call_rate(bank))
+        compare("Calls while 10,000 running jobs wait", parked.call_rate, "No jobs", bank.call_rate)
         assert parked.total("parked") == PARKED_JOBS
+
+
+def warm_up(*banks: AnyBank) -> None:
+    """Node.js needs some seconds to optimise Restate's SDK."""
+    for bank in banks:
+        for operation in ("add", "send", "job") * 2:
+            bank.transfer_rate(operation)
+
+
+def restate() -> None:
+    with Ground() as ground:
+        ours = Bank(ground, "ours")
+        theirs = RestateBank(ground, syncs=False)
+        warm_up(ours, theirs)
+
+        def beside_restate(name: str, measure: Callable[[AnyBank], float]) -> None:
+            compare(name, lambda: measure(ours), "Restate, without fsync", lambda: measure(theirs))
+
+        beside_restate("Calls to a Node.js counter", AnyBank.call_rate)
+        beside_restate("The same, one call at a time", lambda bank: bank.call_rate(callers=1))
+        beside_restate("Completed transfers, each a call and a send", lambda bank: bank.transfer_rate("send"))
+        beside_restate("Completed jobs, each with its call and its result", lambda bank: bank.transfer_rate("job"))
+
+    with Ground() as ground:
+        ours = Bank(ground, "ours", "--sync")
+        theirs = RestateBank(ground, syncs=True)
+        warm_up(ours, theirs)
+
+        compare("Calls with `--sync`", ours.call_rate, "Restate, with fsync", theirs.call_rate)
 
 
 def memory() -> None:
     for name, program in (("sends", "pass"), ("jobs", "work")):
         with Ground() as ground:
             ring = RustRing(ground, "memory", 1000)
+            rates = []
+            sizes_mib = []
 
-            for count in range(100_000, 1_000_001, 100_000):
-                rate = float(ring.run(program, 100))
-                mib = sum(map(resident_bytes, ring.pids)) / 3 / 2**20
-                print(f"resident MiB per node after {count:,} {name}: {mib:.1f}, at {rate:,.0f} {name}/s", flush=True)
+            for _ in range(10):
+                rates.append(float(ring.run(program, 100)))
+                sizes_mib.append(sum(map(resident_bytes, ring.pids)) / 3 / 2**20)
+
+            report(
+                f"A node with Rust handlers after 100,000 and 1,000,000 {name}",
+                f"{sizes_mib[0]:.0f} and {sizes_mib[-1]:.0f} MiB, at {median(rates):,.0f}/s",
+            )
 
 
 def release() -> None:
@@ -420,23 +496,23 @@ def release() -> None:
             return lambda: post_rate(port, "/v1/call/add", 64, keys, CALL)
 
         for keys in (1000, 1):
-            compare(f"calls/s to Node.js, {keys} keys", rate("ours", ours, keys), rate("theirs", theirs, keys))
+            compare(f"Node.js, {keys} keys", rate("ours", ours, keys), "BASELINE", rate("theirs", theirs, keys))
 
     with Ground() as ground:
         our_bank = Bank(ground, "ours")
         their_bank = Bank(ground, "theirs", program=f"{BASELINE}/nats-ring")
         compare(
-            "completed transfers/s", lambda: our_bank.transfer_rate("send"), lambda: their_bank.transfer_rate("send")
+            "Transfers", lambda: our_bank.transfer_rate("send"), "BASELINE", lambda: their_bank.transfer_rate("send")
         )
 
     for keys in (1000, 100_000):
         with Ground() as ground:
             our_ring = RustRing(ground, "ours", keys)
             their_ring = RustRing(ground, "theirs", keys, f"{BASELINE}/bare")
-            compare(f"calls/s to a Rust handler, {keys} keys", our_ring.rate, their_ring.rate)
+            compare(f"Calls to a Rust handler, {keys} keys", our_ring.rate, "BASELINE", their_ring.rate)
 
 
-PARTS = {part.__name__: part for part in (sidecars, library, scale, sends, isolation, jobs, watches, memory)}
+PARTS = {part.__name__: part for part in (restate, sidecars, library, scale, sends, isolation, jobs, watches, memory)}
 if BASELINE:
     PARTS["release"] = release
 

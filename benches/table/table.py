@@ -21,22 +21,9 @@ from cores import scaling
 from ground import BARE, BUILT, LIBRARY_KEYS, MISSED, PROGRAM, ROOT, SECONDS, VALUE, ClusteredGround, Ground, Ring
 from ground import batch_bodies, number_in, output, plain_load, redis_cli, resident_bytes, wait_for_redis_replicas, wrk
 from instruction_counts import SETTINGS, instruction_table
+from pages import PAGE, build_note, write_block, write_headline
 from plot import bars, plot
 
-PAGE = ROOT / "docs/reference/performance.md"
-BENCHMARKS_PAGE = ROOT / "benches/README.md"
-README = ROOT / "README.md"
-# The rows of PAGE that the README repeats.
-HEADLINE_ROWS = {
-    "Own service": ["Time of a library call to a worker"],
-    "Stateful workers": ["HTTP calls to a Node.js counter", "Library calls to a Rust handler"],
-    "Ordered consumers": [
-        "Messages to library nodes",
-        "Messages to Node.js workers, in batches",
-        "Messages to Rust workers, without batches",
-    ],
-    "Cache": ["Library get, 1,024 in flight", "HTTP GET at any node, 1 replica", "Plain NATS read"],
-}
 PROFILE_GUIDED_PROGRAM = BUILT.parent / "pgo/nats-ring"
 PRINTED_ONLY = {"Target"}
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
@@ -184,7 +171,7 @@ def redis(ground: Ground) -> Iterator[str]:
 
     yield head()
     for what, command, aim in [("get", "GET", "≥ 0.54"), ("`eventual` write", "SET", "≥ 0.5")]:
-        peer = replicated_redis_benchmark(port, LIBRARY_KEYS, "-d", 100, "-P", 16, "-t", command)
+        peer = replicated_redis_benchmark(port, LIBRARY_KEYS, "-d", 100, "-c", 16, "-P", 64, "-t", command, trial=200_000)
         ours, theirs = in_turns(lambda: ring.bench(1024, writes=command == "SET"), peer)
         yield row(f"Library {what}, 1,024 in flight", ours, f"Redis `{command}`, pipelined", theirs, aim)
 
@@ -479,25 +466,9 @@ def measured_columns(lines: list[str]) -> list[str]:
     return ["|".join(cell for index, cell in enumerate(cells) if index not in omitted) for cells in rows]
 
 
-def write_block(name: str, lines: list[str]) -> None:
-    """Replaces the text between the comments `make NAME` and `end`, on the page that has them."""
-    place = rf"(?s)(<!-- make {name} -->).*?(<!-- end -->)"
-    page = next((page for page in [PAGE, README] if re.search(place, page.read_text())), BENCHMARKS_PAGE)
-    text, blocks = re.subn(place, lambda found: "\n".join([found[1], *lines, "", found[2]]), page.read_text())
-    if blocks != 1:
-        raise LookupError(f"{page} has {blocks} places for {name}")
-    page.write_text(text)
-
-
-def build_note() -> str:
-    """Names the measured build. Groups can be measured separately, so each table has its own note."""
-    build = os.environ.get("BUILD") or "release"
-    return f"Measured with the {build} build of {output(PROGRAM, '--version').strip()}."
-
-
 def write_machine() -> None:
     versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in ["nats-server", "redis-server"])
-    write_block("machine", [f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}."])
+    write_block("machine", [f"{platform.system()} on {platform.machine()}; {versions}."])
 
 
 def write_peers_plot() -> None:
@@ -515,16 +486,6 @@ def write_peers_plot() -> None:
     if panels:
         PAGE.with_name("performance-peers.svg").write_text(bars(["nats-ring, 3 replicas", "Peer"], panels))
         write_block("peers", ["![Throughput beside Redis, Olric and NATS KV](performance-peers.svg)"])
-
-
-def write_headline() -> None:
-    """Copies figures from the page, so that the README agrees with groups that were measured separately."""
-    lines = ["| Use | Measurement | Result | Baseline | Ratio |", "|---|---|--:|---|--:|"]
-    for use, rows in HEADLINE_ROWS.items():
-        for what in rows:
-            pattern = rf"(?m)^\| {re.escape(what)} \| ([^|]+) \|(?: [\d.]+ \|)? ([^|]+) \|.*\*\*([\d.]+)\*\*"
-            lines.append(f"| {use} | {what} | {' | '.join(re.findall(pattern, PAGE.read_text())[0])} |")
-    write_block("headline", lines)
 
 
 def measure(group: Callable[[Ground], Iterator[str]]) -> list[str]:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from urllib.request import urlopen
 
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, free_port, number_in, output, wait_for
+from pages import report
 
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 BACKLOG = 300_000
@@ -21,6 +22,16 @@ BACKLOG = 300_000
 TURN_SECONDS = 10
 # Its example has one transaction per message.
 RELEASE_WITHOUT_BATCHES = "6eb1994"
+CALL_KINDS = {
+    "library": "Time of a library call to a worker",
+    "three.get": "Time of a plain NATS call to a worker",
+    "one.get": "The same in a ring of one node",
+    "relay": "The same through a bare relay, without a ring",
+}
+PLAIN_RUST = "One async-nats consumer"
+PLAIN_NODE = "One nats.js consumer"
+RATE = "{:,.0f}/s"
+MICROS = "{:,.0f} µs"
 
 
 class Member:
@@ -81,13 +92,32 @@ def spread(values: list[float], digits: int = 2) -> str:
     return f"{median(values):,.{digits}f} ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
 
 
-def compare(name: str, ours: Callable[[], float], baseline: Callable[[], float], digits: int = 0) -> None:
+def ratio_of(results: list[float], baselines: list[float]) -> str:
+    ratios = [result / baseline for result, baseline in zip(results, baselines, strict=True)]
+    return f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def report_rounds(name: str, results: list[float], beside: str, baselines: list[float], unit: str) -> None:
+    report(name, unit.format(median(results)), beside, unit.format(median(baselines)), ratio_of(results, baselines))
+
+
+def compare(
+    name: str, ours: Callable[[], float], beside: str, baseline: Callable[[], float], unit: str = RATE
+) -> None:
     """Runs both sides in turns, after one round that warms them up."""
     rounds = [(ours(), baseline()) for _ in range(ROUNDS + 1)][1:]
     results, baselines = ([pair[side] for pair in rounds] for side in (0, 1))
-    ratios = [result / base for result, base in rounds]
 
-    print(f"{name}: {spread(results, digits)} beside {spread(baselines, digits)}; ratio {spread(ratios)}", flush=True)
+    report_rounds(name, results, beside, baselines, unit)
+
+
+def production_flags(ground: Ground) -> list[str]:
+    """The settings that the guide asks of a stateful sidecar."""
+    return ["--consistency", "quorum", "--data-dir", tempfile.mkdtemp(dir=ground.folder)]
+
+
+def require_quorum(ground: Ground, ring: str) -> None:
+    output(PROGRAM, "consistency", "quorum", "--nats", ground.nats, "--platform", ring)
 
 
 def server_cpu_seconds(ground: Ground) -> float:
@@ -100,6 +130,9 @@ def attach_sidecar(ground: Ground, ring: str, name: str, worker_port: int, *flag
     """Returns the sidecar's port."""
     port = free_port()
     node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
+    if "--state" in flags:
+        node += production_flags(ground)
+
     ground.start(PROGRAM, "sidecar", *node, "--worker", f"http://127.0.0.1:{worker_port}", "--consume", "BENCH", *flags)
 
     return port
@@ -135,15 +168,15 @@ def take_turn(ground: Ground, name: str, members: list[Member]) -> Turn:
     return Turn(rate, (server_cpu_seconds(ground) - cpu_before) * 1e6 / (handled(members) - before))
 
 
-def print_turns(turns: dict[str, list[Turn]]) -> None:
-    for name in turns:
-        for field, unit, digits in [("rate", "messages/s", 0), ("server_cpu_micros", "µs of server CPU", 1)]:
-            values = [getattr(turn, field) for turn in turns[name]]
-            ratios = [value / getattr(plain, field) for value, plain in zip(values, turns["plain"], strict=True)]
-            print(f"{name}: {spread(values, digits)} {unit}; / plain: {spread(ratios)}")
+def report_turns(name: str, turns: list[Turn], beside: str, plain: list[Turn]) -> None:
+    rates, plain_rates = ([turn.rate for turn in side] for side in (turns, plain))
+    cpu = median(ours.server_cpu_micros / theirs.server_cpu_micros for ours, theirs in zip(turns, plain, strict=True))
+
+    result = [RATE.format(median(rates)), f"{cpu:.2f}"]
+    report(name, *result, beside, RATE.format(median(plain_rates)), ratio_of(rates, plain_rates))
 
 
-def compare_with_plain(ground: Ground, contenders: dict[str, list[Member]]) -> None:
+def take_turns(ground: Ground, contenders: dict[str, list[Member]]) -> dict[str, list[Turn]]:
     """The contenders take turns on one backlog. The others' JetStream consumers are paused meanwhile."""
     if "plain" not in contenders:
         contenders["plain"] = [Member(ground, BARE, "workers", "plain", ground.nats)]
@@ -161,18 +194,24 @@ def compare_with_plain(ground: Ground, contenders: dict[str, list[Member]]) -> N
             assert handled(members) == counts[name], f"{name} ran out of turn"
             turns[name].append(take_turn(ground, name, members))
 
-    print_turns(turns)
+    return turns
 
 
 def throughput() -> None:
     with Ground() as ground:
         create_stream(ground)
-        stateful = [Member(ground, BARE, "workers", "stateful", ground.nats, "state", f"m{n}") for n in range(3)]
+        command = [BARE, "workers", "stateful", ground.nats, "state"]
+        stateful = [Member(ground, *command, f"m{n}", ground.folder / f"state-{n}") for n in range(3)]
         sidecars = [start_sidecar(ground, f"m{n}") for n in range(3)]
         wait_for_ring(ground, "state", 3)
         wait_for_ring(ground, "sidecar", 3)
+        require_quorum(ground, "state")
 
-        compare_with_plain(ground, {"ring": start_ring(ground), "state": stateful, "sidecar": sidecars})
+        turns = take_turns(ground, {"ring": start_ring(ground), "state": stateful, "sidecar": sidecars})
+
+    report_turns("Messages to library nodes", turns["ring"], PLAIN_RUST, turns["plain"])
+    report_turns("Messages to library nodes with state", turns["state"], PLAIN_RUST, turns["plain"])
+    report_turns("Messages to Rust workers, without batches", turns["sidecar"], PLAIN_RUST, turns["plain"])
 
 
 def start_node_workers(ground: Ground, ring: str, batch: int, *flags: str) -> dict[int, Member]:
@@ -200,7 +239,10 @@ def batches() -> None:
         }
 
         output(BARE, "workers", "publish", ground.nats, 1000)
-        compare_with_plain(ground, contenders)
+        turns = take_turns(ground, contenders)
+
+    report_turns("Messages to Node.js workers, in batches", turns["batches"], PLAIN_NODE, turns["plain"])
+    report_turns("Messages to Node.js workers with `--state`", turns["state"], PLAIN_NODE, turns["plain"])
 
 
 def connect_publisher(ground: Ground) -> Callable[[int, object], None]:
@@ -251,8 +293,9 @@ def sqlite() -> None:
 
     with Ground() as ours, Ground() as theirs:
         compare(
-            "messages/s into SQLite, with a transaction per batch and per message",
+            "`consumer.py` on one node",
             sqlite_rate(ours, (ROOT / example).read_text(), 30_000),
+            "One SQLite transaction per message",
             sqlite_rate(theirs, earlier_source, 1000),
         )
 
@@ -277,42 +320,56 @@ def idle_micros(ground: Ground, batch: int, *flags: str) -> Callable[[], float]:
 def idle() -> None:
     for flags in ([], ["--state"]):
         with Ground() as ours, Ground() as theirs:
-            name = " ".join(["µs for one message, with and without batches", *flags])
-            compare(name, idle_micros(ours, 500, *flags), idle_micros(theirs, 0, *flags))
+            name = "Time from publishing to the handler, when idle" + (", with `--state`" if flags else "")
+            compare(name, idle_micros(ours, 500, *flags), "Without batches", idle_micros(theirs, 0, *flags), MICROS)
+
+
+def alternate(contenders: dict[str, tuple[Ground, list[Member]]]) -> dict[str, list[Turn]]:
+    """Like `take_turns`, for contenders that each have their own server."""
+    turns: dict[str, list[Turn]] = {name: [] for name in contenders}
+
+    for _ in range(ROUNDS):
+        for name, (ground, members) in contenders.items():
+            output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
+            output(BARE, "workers", "publish", ground.nats, BACKLOG)
+            turns[name].append(take_turn(ground, name, members))
+
+    return turns
+
+
+def start_pcgroups(ground: Ground) -> list[Member]:
+    """One partition per member is the fastest layout, because the server is slow with many filters."""
+    create_stream(ground)
+    output(PROGRAM, "prepare-stream", "BENCH", "--partitions", 3, "--nats", ground.nats)
+
+    members = [Member(ground, "pcgroups-member", ground.nats, "pcgroups", f"m{n}") for n in (1, 2, 3)]
+    output(BARE, "workers", "publish", ground.nats, 1000)
+    assert wait_for_count(members, 1000, 60)
+
+    return members
 
 
 def prepared() -> None:
-    with Ground() as ground:
-        create_stream(ground)
-        output(PROGRAM, "prepare-stream", "BENCH", "--nats", ground.nats)
+    with Ground() as ours, Ground() as theirs:
+        create_stream(ours)
+        output(PROGRAM, "prepare-stream", "BENCH", "--nats", ours.nats)
 
-        contenders = {"ring": start_ring(ground)}
-        for group, pending in [("pcgroups_ordered", 1), ("pcgroups_prefetch", 1000)]:
-            command = ["pcgroups-member", ground.nats, group]
-            contenders[group] = [Member(ground, *command, f"m{n}", pending) for n in (1, 2, 3)]
+        turns = alternate({"ring": (ours, start_ring(ours)), "pcgroups": (theirs, start_pcgroups(theirs))})
 
-        compare_with_plain(ground, contenders)
+    report_turns("Library nodes, prepared stream", turns["ring"], "Three `pcgroups` members", turns["pcgroups"])
 
 
 def retention() -> None:
-    """Each contender has its own server, because a work queue allows one consumer, and only the last one deletes."""
-    for kind in ("limits", "interest", "work"):
+    """A work queue allows one consumer, and on an interest stream only the last consumer deletes."""
+    for kind, beside in [("interest", PLAIN_RUST), ("workqueue", f"{PLAIN_RUST}, acknowledging each")]:
         with Ground() as ours, Ground() as theirs:
-            create_stream(ours, kind)
-            create_stream(theirs, kind)
+            create_stream(ours, kind.removesuffix("queue"))
+            create_stream(theirs, kind.removesuffix("queue"))
 
             plain = [Member(theirs, BARE, "workers", "plain", theirs.nats)]
-            contenders = {"ring": (ours, start_ring(ours)), "plain": (theirs, plain)}
-            turns: dict[str, list[Turn]] = {name: [] for name in contenders}
+            turns = alternate({"ring": (ours, start_ring(ours)), "plain": (theirs, plain)})
 
-            for _ in range(ROUNDS):
-                for name, (ground, members) in contenders.items():
-                    output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
-                    output(BARE, "workers", "publish", ground.nats, BACKLOG)
-                    turns[name].append(take_turn(ground, name, members))
-
-            print(f"{kind} retention")
-            print_turns(turns)
+        report_turns(f"Library nodes, `{kind}` retention", turns["ring"], beside, turns["plain"])
 
 
 def calls() -> None:
@@ -327,9 +384,11 @@ def calls() -> None:
                 ground.start(PROGRAM, "sidecar", "--nats", ground.nats, "--worker", f"http://127.0.0.1:{port}", *node)
             wait_for_ring(ground, ring, nodes)
         rounds = [json.loads(output(BARE, "workers", "calls", ground.nats, bare_port)) for _ in range(ROUNDS)]
-        for kind in rounds[0]:
-            ratios = [times[kind] / (times["bare.0"] + times["http"]) for times in rounds]
-            print(f"{kind}: {spread([times[kind] for times in rounds], 0)} µs; / (NATS + HTTP): {spread(ratios)}")
+
+    bare = [times["bare.0"] + times["http"] for times in rounds]
+
+    for kind, name in CALL_KINDS.items():
+        report_rounds(name, [times[kind] for times in rounds], "A bare NATS and HTTP request", bare, MICROS)
 
 
 def failover() -> None:
@@ -346,7 +405,8 @@ def failover() -> None:
             output(BARE, "workers", "publish", ground.nats, 1000)
             assert wait_for_count(members, before + 1000, 60)
             seconds.append(time.monotonic() - killed_at)
-    print(f"processing resumes {spread(seconds)} s after kill -9, with a lease of 3 s")
+
+    report("Seconds until processing resumes after `kill -9` of a node", spread(seconds, 1))
 
 
 def memory() -> None:
@@ -358,7 +418,7 @@ def memory() -> None:
             member = Member(ground, BARE, "workers", "member", ground.nats, "ring", "m", 1)
             assert wait_for_count([member], backlog, 300)
             peak_kib = number_in(r"VmHWM:\s+(\d+)", Path(f"/proc/{member.process.pid}/status").read_text())
-            print(f"peak resident memory with a backlog of {backlog:,}: {peak_kib / 1024:.1f} MiB")
+            report(f"Peak memory of one node with a backlog of {backlog:,} messages", f"{peak_kib / 1024:.0f} MiB")
 
 
 PARTS = {

@@ -3,14 +3,16 @@
 //! - `publish NATS COUNT` publishes 100-byte messages over 1,000 keys.
 //! - `pause NATS PREFIX UNIX_SECONDS` pauses the JetStream consumers with this prefix until that time.
 //! - `plain NATS` is one async-nats pull consumer, and `member NATS RING NODE HANDLER_MS` one node of a ring.
-//!   `stateful NATS RING NODE` is such a node that counts each key's messages in replicated state.
+//!   `stateful NATS RING NODE DATA_DIR` is such a node that counts each key's messages in replicated state.
 //! - `worker PORT` is a sidecar's worker that does nothing. `relay NATS PORT` passes requests to it without a ring.
 //! - `calls NATS PORT` prints the median time of each kind of request, in microseconds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use async_nats::jetstream::{self, consumer::pull};
+use async_nats::jetstream;
+use async_nats::jetstream::consumer::{AckPolicy, pull};
+use async_nats::jetstream::stream::RetentionPolicy;
 use axum::routing::{get, post};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
@@ -27,6 +29,9 @@ use tokio::runtime::{Builder, Runtime};
 use crate::{Done, VALUE, listen};
 
 const STREAM: &str = "BENCH";
+/// Like the ring, the baseline pulls this many messages and records its progress in bulk.
+const PULL_MESSAGES: u16 = 2048;
+const MESSAGES_PER_ACK: u64 = 500;
 static HANDLED: AtomicU64 = AtomicU64::new(0);
 
 pub(crate) fn run(arguments: &[&str]) -> Done {
@@ -36,7 +41,7 @@ pub(crate) fn run(arguments: &[&str]) -> Done {
         ["pause", nats, prefix, until] => single_thread()?.block_on(pause(nats, prefix, until.parse()?)),
         ["plain", nats] => Runtime::new()?.block_on(plain(nats)),
         ["member", nats, ring, node, ms] => Runtime::new()?.block_on(member(nats, ring, node, ms.parse()?)),
-        ["stateful", nats, ring, node] => Runtime::new()?.block_on(stateful(nats, ring, node)),
+        ["stateful", nats, ring, node, data_dir] => Runtime::new()?.block_on(stateful(nats, ring, node, data_dir)),
         ["worker", port] => single_thread()?.block_on(worker(port.parse()?)),
         ["relay", nats, port] => single_thread()?.block_on(relay(nats, port)),
         ["calls", nats, port] => single_thread()?.block_on(calls(nats, port)),
@@ -80,9 +85,20 @@ async fn print_counts() -> Done {
 }
 
 async fn plain(nats: &str) -> Done {
-    let config = pull::Config { durable_name: Some("plain".to_owned()), ..pull::Config::default() };
-    let consumer = jetstream::new(async_nats::connect(nats).await?).create_consumer_on_stream(config, STREAM).await?;
-    let mut messages = consumer.messages().await?;
+    let stream = jetstream::new(async_nats::connect(nats).await?).get_stream(STREAM).await?;
+
+    // A work queue allows no cumulative acknowledgements.
+    let is_work_queue = stream.cached_info().config.retention == RetentionPolicy::WorkQueue;
+    let config = pull::Config {
+        durable_name: Some("plain".to_owned()),
+        ack_policy: if is_work_queue { AckPolicy::Explicit } else { AckPolicy::All },
+        // The server's default of 1,000 would end each pull early.
+        max_ack_pending: 4 * i64::from(PULL_MESSAGES),
+        ..pull::Config::default()
+    };
+
+    let consumer = stream.create_consumer(config).await?;
+    let mut messages = consumer.stream().max_messages_per_batch(PULL_MESSAGES.into()).messages().await?;
 
     tokio::spawn(print_counts());
     let consume = tokio::spawn(async move {
@@ -93,8 +109,10 @@ async fn plain(nats: &str) -> Done {
                 message => message?,
             };
 
-            HANDLED.fetch_add(1, Ordering::Relaxed);
-            message.ack().await?;
+            let handled = HANDLED.fetch_add(1, Ordering::Relaxed) + 1;
+            if is_work_queue || handled.is_multiple_of(MESSAGES_PER_ACK) {
+                message.ack().await?;
+            }
         }
 
         Ok(())
@@ -140,9 +158,9 @@ impl StateHandler for CountInState {
     }
 }
 
-async fn stateful(nats: &str, ring: &str, node: &str) -> Done {
+async fn stateful(nats: &str, ring: &str, node: &str, data_dir: &str) -> Done {
     let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(node)?);
-    let _ring = Stateful::new(CountInState).consume(StreamOptions::new(STREAM)).start(node).await?;
+    let _ring = Stateful::new(CountInState).data_dir(data_dir).consume(StreamOptions::new(STREAM)).start(node).await?;
     print_counts().await
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct DurabilityEvidence<'a> {
 pub(crate) struct Durability {
     /// A sentence about the ring's state.
     summary: String,
-    /// What the operator should do for production, in a safe order.
+    /// The steps to a production setup, in a safe order.
     missing: Vec<String>,
 }
 

@@ -130,7 +130,7 @@ struct StatusReport<'a> {
     consumer: Option<StreamLag>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stored_stream: Option<&'a StreamStatus>,
-    /// What the state of a stateful ring survives.
+    /// The failures that a stateful ring's state survives.
     #[serde(skip_serializing_if = "Option::is_none")]
     durability: Option<Durability>,
     /// By operation.

@@ -38,7 +38,7 @@ pub(super) struct RingSurvey {
     pub(super) health: Health,
     /// Partitions that have an owner, but too few in-sync replicas for the ring's consistency level.
     pub(super) below_consistency: usize,
-    /// What each live member announces about itself.
+    /// The facts that each live member announces.
     pub(super) members: Vec<(NodeName, MemberFacts)>,
     /// A stream that captures the ring's subjects, and the owners that do not respond.
     pub(super) request_failures: Vec<String>,

@@ -516,7 +516,7 @@ impl Ring {
         self.shared_machine()?.lock().member_without_label(label).cloned()
     }
 
-    /// What a member announces about itself.
+    /// The facts that a member announces.
     #[cfg(feature = "http")]
     pub(crate) fn facts_of(&self, node: &NodeName) -> Option<crate::coord::MemberFacts> {
         self.shared_machine()?.lock().facts_of(node).cloned()

@@ -265,7 +265,7 @@ impl Machine {
         members.map(|(node, seen, _)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
-    /// What a member announces about itself.
+    /// The facts that a member announces.
     #[cfg(feature = "http")]
     pub(crate) fn facts_of(&self, node: &NodeName) -> Option<&crate::coord::MemberFacts> {
         self.state.view.facts_of(node)

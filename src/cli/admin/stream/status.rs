@@ -70,7 +70,7 @@ fn write_report(report: &StreamReport, output: &mut Output) -> CommandResult {
     let blocked =
         stored.blocked.iter().map(|each| format!("message {} of key '{}': {}", each.sequence, each.key, each.error));
     let unlisted = report.blocked_keys - stored.blocked.len() as u64;
-    rows.extend(blocked.chain((unlisted > 0).then(|| format!("{unlisted} more keys"))).map(|text| ("blocked", text)));
+    rows.extend(blocked.chain(describe_unlisted(unlisted)).map(|text| ("blocked", text)));
 
     // A node's reason is often just its oldest blocked message.
     let is_listed =
@@ -85,6 +85,15 @@ fn write_report(report: &StreamReport, output: &mut Output) -> CommandResult {
     rows.into_iter().for_each(|(name, text)| table.row(vec![name.into(), one_line(&text).into()]));
 
     output.table(&table)
+}
+
+/// The bucket lists only the oldest blocked keys, and a node can report a key before it has stored it there.
+fn describe_unlisted(keys: u64) -> Option<String> {
+    match keys {
+        0 => None,
+        1 => Some("1 key that is not listed here".to_owned()),
+        _ => Some(format!("{keys} keys that are not listed here")),
+    }
 }
 
 fn describe_position(stored: &StreamStatus) -> String {

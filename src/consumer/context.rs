@@ -122,7 +122,7 @@ impl ConsumerContext {
 
     /// The command line of `nats-ring stream` for this ring, for advice.
     pub(super) fn command(&self, arguments: &str) -> String {
-        format!("nats-ring stream {arguments} --platform {}", self.ring)
+        self.ring.command(format_args!("stream {arguments}"))
     }
 
     /// The share of a request that the message's next attempt takes.

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::alert::{Alert, AlertKind};
 use super::verdict::listed;
-use crate::types::{Consistency, NodeName, OnLoss, ReplicationSettings};
+use crate::types::{Consistency, NodeName, OnLoss, ReplicationSettings, RingName};
 
 /// A majority of fewer replicas cannot lose one.
 const PRODUCTION_REPLICAS: usize = 3;
@@ -23,6 +23,7 @@ pub(crate) enum Storage {
 }
 
 pub(crate) struct DurabilityEvidence<'a> {
+    pub(crate) ring: &'a RingName,
     /// The live ones.
     pub(crate) nodes: BTreeMap<&'a NodeName, Storage>,
     pub(crate) settings: ReplicationSettings,
@@ -75,7 +76,7 @@ impl DurabilityEvidence<'_> {
         }
 
         if self.settings.replicas.get() < PRODUCTION_REPLICAS {
-            missing.push(format!("run 'nats-ring replicas {PRODUCTION_REPLICAS}'"));
+            missing.push(self.advise_command(&format!("replicas {PRODUCTION_REPLICAS}")));
         }
 
         if let Some(names) = self.nodes_with(Storage::Memory) {
@@ -87,14 +88,18 @@ impl DurabilityEvidence<'_> {
         }
 
         if self.settings.consistency == Consistency::Eventual {
-            missing.push("run 'nats-ring consistency quorum'".to_owned());
+            missing.push(self.advise_command("consistency quorum"));
         }
 
         if self.settings.on_loss == OnLoss::Accept {
-            missing.push("run 'nats-ring on-loss wait'".to_owned());
+            missing.push(self.advise_command("on-loss wait"));
         }
 
         missing
+    }
+
+    fn advise_command(&self, arguments: &str) -> String {
+        format!("run '{}'", self.ring.command(arguments))
     }
 
     fn nodes_with(&self, wanted: Storage) -> Option<String> {
@@ -134,8 +139,10 @@ mod tests {
     fn describe(change: impl for<'a> FnOnce(&mut DurabilityEvidence<'a>, &'a NodeName, &'a [Alert])) -> String {
         let names = ["a", "b", "c"].map(|name| NodeName::new(name).unwrap());
         let failing_log = active_alert(AlertKind::KeepFailing, &names[1]);
+        let ring = RingName::new("shop").unwrap();
 
         let mut evidence = DurabilityEvidence {
+            ring: &ring,
             nodes: names.iter().map(|name| (name, Storage::SyncedLog)).collect(),
             settings: ReplicationSettings {
                 consistency: Consistency::Quorum,
@@ -160,8 +167,8 @@ mod tests {
         assert_eq!(
             text,
             "state can be lost if one node crashes. For production: keep at least 3 nodes running; run 'nats-ring \
-             replicas 3'; give b --data-dir in a rolling restart; run 'nats-ring consistency quorum'; run 'nats-ring \
-             on-loss wait'"
+             replicas 3 --platform shop'; give b --data-dir in a rolling restart; run 'nats-ring consistency quorum \
+             --platform shop'; run 'nats-ring on-loss wait --platform shop'"
         );
     }
 

@@ -172,6 +172,14 @@ name_type!(
     RingName,
     "ring"
 );
+
+impl RingName {
+    /// A command line for advice. It names the ring, because it would otherwise act on the default one.
+    pub(crate) fn command(&self, arguments: impl fmt::Display) -> String {
+        format!("nats-ring {arguments} --platform {self}")
+    }
+}
+
 name_type!(
     /// The name of a node. It is stable across restarts, and at most one live process holds it.
     ///

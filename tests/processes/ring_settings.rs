@@ -278,6 +278,8 @@ async fn a_node_with_a_data_directory_warns_once_unless_the_ring_waits_or_accept
 
         node.wait_ready(limit).await;
         node.drain(limit).await;
-        assert_eq!(node.log().matches("run `nats-ring on-loss wait`").count(), expected, "{}", node.log());
+
+        let advice = format!("run `nats-ring on-loss wait --platform {ring}`");
+        assert_eq!(node.log().matches(&advice).count(), expected, "{}", node.log());
     }
 }

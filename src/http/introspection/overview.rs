@@ -203,7 +203,7 @@ fn durability_of(ring: &Ring, status: &Status, alerts: &[Alert]) -> Option<Durab
     let count_replicas = |partition| if status.is_served(partition) { partition.replicas.len() } else { 0 };
     let fewest_replicas = status.partitions.iter().map(count_replicas).min()?;
 
-    DurabilityEvidence { nodes, settings: status.rules, fewest_replicas, alerts }.durability()
+    DurabilityEvidence { ring: &status.ring, nodes, settings: status.rules, fewest_replicas, alerts }.durability()
 }
 
 fn hide_details(alerts: &mut [Alert], members: &mut [ReportingMember<'_>]) {

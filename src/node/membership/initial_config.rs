@@ -49,25 +49,26 @@ pub(in crate::node) fn needs_comparison(parts: &NodeParts) -> bool {
 }
 
 /// The ring's settings that put this node's data at risk, unless the node has a value of its own for them.
-fn risks(parts: &NodeParts, ring_settings: &ReplicationSettings) -> Vec<&'static str> {
+fn risks(parts: &NodeParts, ring_settings: &ReplicationSettings) -> Vec<String> {
     let mut risks = Vec::new();
 
     let has_files = parts.returning.keep.is_some();
     if has_files && ring_settings.on_loss == OnLoss::Accept && parts.created_with.on_loss.is_none() {
-        risks.push(
+        let command = parts.ring.command("on-loss wait");
+        risks.push(format!(
             "this node has a data directory, but with on-loss accept, a partition starts empty if its nodes return \
-             late; run `nats-ring on-loss wait`, or start the node with --on-loss accept to keep that",
-        );
+             late; run `{command}`, or start the node with --on-loss accept to keep that"
+        ));
     }
 
     // Only stateful workers have a ring to themselves.
     let has_state = parts.service.exclusive_kind().is_some();
     if has_state && ring_settings.consistency == Consistency::Eventual && parts.created_with.consistency.is_none() {
-        risks.push(
+        let command = parts.ring.command("consistency quorum");
+        risks.push(format!(
             "with consistency eventual, a node whose peers have failed acknowledges changes that only it holds; once \
-             the ring has three nodes, run `nats-ring consistency quorum`, or start the node with --consistency \
-             eventual to keep that",
-        );
+             the ring has three nodes, run `{command}`, or start the node with --consistency eventual to keep that"
+        ));
     }
 
     risks
@@ -79,9 +80,10 @@ pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Rec
     let Ok(ring_settings) = seen.map(|view| view.brief_report().rules) else { return };
 
     for SettingDifference { setting, ring, node } in differences(&parts.created_with, &ring_settings) {
+        let command = parts.ring.command(format_args!("{setting} {node}"));
         tracing::warn!(
             "{setting} is a ring-wide setting: the ring uses {ring}, so this node's value {node} is ignored; run \
-             `nats-ring {setting} {node}` to change it for the whole ring"
+             `{command}` to change it for the whole ring"
         );
     }
 

@@ -410,7 +410,7 @@ async fn a_stateful_node_warns_once_of_eventual_consistency_unless_it_was_chosen
     ring.spawn("w2", &format!("--partitions 8 {PATIENT} --consistency eventual"), SCRIPTED);
     ring.settled().await;
 
-    let warnings = |name| ring.node(name).log().matches("run `nats-ring consistency quorum`").count();
+    let warnings = |name| ring.node(name).log().matches("run `nats-ring consistency quorum --platform ").count();
     assert_eq!([warnings("w1"), warnings("w2")], [1, 0]);
 }
 

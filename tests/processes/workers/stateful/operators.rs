@@ -169,7 +169,8 @@ async fn a_ring_says_what_its_state_survives_and_what_it_lacks_for_production() 
 
     let status = ring.billing.run("status --check", 0).await;
     let expected = "state can be lost if one node crashes. For production: keep at least 3 nodes running; give w1 \
-                    --data-dir in a rolling restart; run 'nats-ring consistency quorum'; run 'nats-ring on-loss wait'";
+                    --data-dir in a rolling restart; run 'nats-ring consistency quorum --platform billing'; run \
+                    'nats-ring on-loss wait --platform billing'";
     assert!(status.contains(expected), "{status}");
 
     for name in ["w2", "w3", "w4"] {

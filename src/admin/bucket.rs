@@ -128,6 +128,14 @@ impl RingBucket {
         }
     }
 
+    /// Reads the current state, after observing the leases unless `limit` is zero.
+    pub(super) async fn observe(&self, limit: Duration) -> Result<(BucketView, LeaseObservation), AdminError> {
+        match limit {
+            Duration::ZERO => Ok((self.read().await?, LeaseObservation::default())),
+            limit => self.observe_leases(limit).await,
+        }
+    }
+
     /// Watches until every live lease has been renewed or `limit` passes. A node that did not renew is a *suspect*, one
     /// that may have failed, provided that `limit` is at least half the duration of its lease.
     pub(super) async fn observe_leases(&self, limit: Duration) -> Result<(BucketView, LeaseObservation), AdminError> {

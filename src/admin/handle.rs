@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::task::AbortOnDropHandle;
 
-use super::bucket::{LeaseObservation, RingBucket};
+use super::bucket::RingBucket;
 use super::config::{ConfigUpdate, update_config};
 use super::error::AdminError;
 use super::node_reports::{self, NodeReports};
@@ -123,10 +123,7 @@ impl Admin {
     /// # Errors
     /// [`AdminError`] if the bucket cannot be read.
     pub async fn overview(&self, observe: Duration) -> Result<Overview, AdminError> {
-        let (view, observation) = match observe {
-            Duration::ZERO => (self.bucket.read().await?, LeaseObservation::default()),
-            limit => self.bucket.observe_leases(limit).await?,
-        };
+        let (view, observation) = self.bucket.observe(observe).await?;
 
         Ok(overview::overview(&self.bucket.ring, &view, &observation))
     }
@@ -406,13 +403,16 @@ pub(crate) struct RingDetails {
 
 #[cfg(feature = "cli")]
 impl Admin {
-    /// Reads what `status` needs beyond the overview.
-    pub(crate) async fn details(&self) -> Result<RingDetails, AdminError> {
-        let view = self.bucket.read().await?;
+    /// Like `overview`, with what `status` needs beyond it.
+    pub(crate) async fn detailed_overview(&self, observe: Duration) -> Result<(Overview, RingDetails), AdminError> {
+        let (view, observation) = self.bucket.observe(observe).await?;
+
         let live = view.live_members().into_iter().map(|member| member.id.node);
         let with_facts = live.filter_map(|node| Some((node.clone(), MemberFacts::of(view.members.get(&node)?))));
+        let details =
+            RingDetails { below_consistency: overview::below_consistency(&view), members: with_facts.collect() };
 
-        Ok(RingDetails { below_consistency: overview::below_consistency(&view), members: with_facts.collect() })
+        Ok((overview::overview(&self.bucket.ring, &view, &observation), details))
     }
 
     /// The labels that the services of all members announce.

@@ -37,6 +37,7 @@ mod dedup;
 mod deploy;
 mod dev;
 mod effective_settings;
+mod elections;
 mod examples;
 mod formats;
 mod http_access;

@@ -68,6 +68,7 @@ const CHECKS: &[&str] = &[
     "processes::databases::",
     "processes::dedup::",
     "processes::dev::",
+    "processes::elections::",
     "processes::journal::",
     "processes::membership::",
     "processes::nats_changes::",

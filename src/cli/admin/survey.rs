@@ -93,7 +93,7 @@ impl RingSurvey {
         client: &ClientArgs,
         observe: Duration,
     ) -> Result<Self, CliError> {
-        let mut overview = admin.overview(observe).await?;
+        let (mut overview, mut details) = admin.detailed_overview(observe).await?;
 
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
         let (reports, capturing_stream, unreachable, health) = tokio::join!(
@@ -106,20 +106,19 @@ impl RingSurvey {
         // If all nodes have crashed, none is left to evict them, so observe the leases directly.
         let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || reports.silent.contains(&node.node));
         if observe.is_zero() && !reports.silent.is_empty() && all_silent {
-            overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
+            (overview, details) = admin.detailed_overview(UNRESPONSIVE_OBSERVE_TIME).await?;
         }
 
         // For this user, the leases are the only evidence that any node runs.
         let may_query_nodes = !has_denial(&format!("{}.node.", client.platform));
         if !may_query_nodes && !overview.observed {
-            overview = admin.overview(CONCLUSIVE_OBSERVE_TIME).await?;
+            (overview, details) = admin.detailed_overview(CONCLUSIVE_OBSERVE_TIME).await?;
         }
 
         let request_failures: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
         overview.warnings.extend_from_slice(&request_failures);
 
-        let details = admin.details().await?;
         let below_consistency = match overview.config.consistency {
             Consistency::Eventual => 0,
             Consistency::Quorum | Consistency::Strong => details.below_consistency,
@@ -192,6 +191,7 @@ impl RingSurvey {
         };
 
         let evidence = DurabilityEvidence {
+            ring: &self.overview.ring,
             nodes,
             settings: ReplicationSettings { replicas, consistency, on_loss },
             fewest_replicas: self.overview.partitions.iter().map(count_replicas).min()?,

@@ -354,10 +354,11 @@ impl Connection {
         self.inner.cluster_timeout.get().copied()
     }
 
-    /// Whether a failure of JetStream may end by itself. A request for a bucket that NATS has denied fails in the same
-    /// way as one that gets no response.
+    /// Whether a failure of JetStream may end by itself. A request for a bucket or a journal that NATS has denied
+    /// fails in the same way as one that gets no response.
     pub(crate) fn may_be_electing(&self) -> bool {
-        let is_denied = self.inner.events.permissions_violation().is_some_and(|reason| reason.contains("KV_"));
+        let names_store = |reason: String| reason.contains("KV_") || reason.contains(".journal-");
+        let is_denied = self.inner.events.permissions_violation().is_some_and(names_store);
 
         self.is_clustered() && !is_denied
     }

@@ -81,7 +81,7 @@ impl Reply {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Not executed: no owner could be reached within the caller's time.
-    #[error("{NOT_EXECUTED}: partition {partition} could not be served within {waited:?}: {reason}; safe to retry")]
+    #[error("{NOT_EXECUTED}: partition {partition} could not be served {}: {reason}; safe to retry", within(*.waited))]
     Unavailable {
         /// The key's partition.
         partition: PartitionId,
@@ -330,9 +330,23 @@ pub trait Caller: Send + Sync + 'static {
     }
 }
 
+/// A request can use up all its time before it is routed, such as while its node starts.
+fn within(waited: Duration) -> String {
+    if waited.is_zero() { "in time".to_owned() } else { format!("within {waited:?}") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_without_time_for_an_attempt_does_not_report_a_wait_of_zero() {
+        let partition = PartitionId::new(7);
+        let message = |waited| CallError::Unavailable { partition, waited, reason: "no owner".to_owned() }.to_string();
+
+        assert!(message(Duration::ZERO).contains("could not be served in time: no owner"));
+        assert!(message(Duration::from_secs(2)).contains("could not be served within 2s: no owner"));
+    }
 
     #[test]
     fn oversized_responses_to_a_batch_are_not_blamed_on_the_request() {

@@ -237,4 +237,24 @@ mod tests {
 
         assert_eq!(peaks, [3, 3, 1, 3]);
     }
+
+    #[cfg(feature = "cli")]
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_limit_is_logged_once_while_it_lasts() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+        let _default = tracing::subscriber::set_default(subscriber);
+
+        let last_full_at = Mutex::default();
+        let mut warnings = Vec::new();
+
+        for failure in [ScoutFailure::Silent, ScoutFailure::Full, ScoutFailure::Full] {
+            send_scouts(vec![std::future::ready(Err(failure))], &last_full_at).await;
+
+            let text = std::fs::read_to_string(log.path()).unwrap();
+            warnings.push(text.matches("raise max_connections").count());
+        }
+
+        assert_eq!(warnings, [0, 1, 1]);
+    }
 }

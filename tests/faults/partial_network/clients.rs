@@ -4,17 +4,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::jetstream::{self, stream};
 use futures::future::{join_all, select, try_join_all};
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::connect::Connection;
-use nats_ring::{ConnectOptions, RingClient, RingName};
+use nats_ring::consumer::{Consumer, Handler, StreamMessage};
+use nats_ring::{BoxError, ConnectOptions, Grant, NodeBuilder, NodeName, RingClient, RingName, Timing, async_trait};
 
 use super::network::{FIVE_LEASES, Network, command, links_only_to, text_of, urls};
 use crate::cluster::ELECTION_LIMIT;
 use crate::common::eventually::eventually;
+use crate::common::nats_server::NatsCluster;
 use crate::common::proxy::{Link, Proxy};
 use crate::world::{SETTLE_LIMIT, keys, settled};
+
+/// Longer than the default of `--timeout`.
+const FAULT_TIME: Duration = Duration::from_secs(6);
 
 fn ring() -> RingName {
     RingName::new("cache-platform").unwrap()
@@ -109,8 +115,6 @@ async fn status_shows_a_working_ring_from_either_end_of_a_cut_route() {
 async fn commands_outlast_the_election_that_a_cut_route_to_the_leader_causes() {
     const COMMANDS: [&[&str]; 6] =
         [&["status"], &["nodes"], &["ring"], &["consistency"], &["owner", "a"], &["lock", "a", "--", "true"]];
-    /// Longer than the default of `--timeout`.
-    const FAULT_TIME: Duration = Duration::from_secs(6);
 
     let network = Network::start().await;
     let [cut_off, witness] = network.followers;
@@ -133,6 +137,59 @@ async fn commands_outlast_the_election_that_a_cut_route_to_the_leader_causes() {
     };
 
     let (outputs, ()) = tokio::join!(join_all(COMMANDS.map(|arguments| command(&all_servers, arguments))), repair);
+    for (arguments, output) in COMMANDS.iter().zip(outputs) {
+        assert!(output.status.success(), "{arguments:?}: {}", text_of(&output));
+    }
+}
+
+struct Ignore;
+
+#[async_trait]
+impl Handler for Ignore {
+    async fn handle(&self, _: &Grant, _: &StreamMessage) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// Returns the number of the server that leads the stream.
+async fn add_stream(url: &str, name: &str, num_replicas: usize) -> usize {
+    let jetstream = jetstream::new(async_nats::connect(url).await.unwrap());
+    let subjects = vec![format!("{}.*", name.to_lowercase())];
+    let config = stream::Config { name: name.to_owned(), subjects, num_replicas, ..Default::default() };
+
+    let stream = eventually(ELECTION_LIMIT, "the stream exists", || jetstream.create_stream(config.clone())).await;
+    let leader = stream.cached_info().cluster.clone().unwrap().leader.unwrap();
+
+    leader.trim_start_matches("server-").parse().unwrap()
+}
+
+/// A stream with one replica has no leader while its server is down, although the rest of JetStream works.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_commands_wait_until_their_stream_has_a_leader() {
+    const COMMANDS: [&[&str]; 2] = [&["prepare-stream", "ORDERS", "--dry-run"], &["stream", "redrive"]];
+
+    let mut servers = NatsCluster::start();
+    servers.connect().await;
+
+    let host = add_stream(&servers.server(0).url(), "ORDERS", 1).await;
+    let survivor = servers.server((host + 1) % 3).url();
+    add_stream(&survivor, "DEAD", 3).await;
+
+    let node = NodeBuilder::new(ConnectOptions::new([&survivor]), ring(), NodeName::new("a").unwrap());
+    let node = node.timing(Timing::for_lease(ELECTION_LIMIT));
+    let node = Consumer::new("ORDERS", Ignore).dead_letter("dead.x").start(node).await.unwrap();
+
+    let has_reported = || async { node.health().load.pop().ok_or("no report") };
+    eventually(SETTLE_LIMIT, "the node has reported its dead letters' subject", has_reported).await;
+
+    servers.server(host).stop();
+
+    let repair = async {
+        tokio::time::sleep(FAULT_TIME).await;
+        tokio::task::block_in_place(|| servers.server(host).start_again());
+    };
+
+    let (outputs, ()) = tokio::join!(join_all(COMMANDS.map(|arguments| command(&survivor, arguments))), repair);
     for (arguments, output) in COMMANDS.iter().zip(outputs) {
         assert!(output.status.success(), "{arguments:?}: {}", text_of(&output));
     }

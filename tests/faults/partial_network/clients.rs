@@ -166,7 +166,8 @@ async fn add_stream(url: &str, name: &str, num_replicas: usize) -> usize {
 /// A stream with one replica has no leader while its server is down, although the rest of JetStream works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_commands_wait_until_their_stream_has_a_leader() {
-    const COMMANDS: [&[&str]; 2] = [&["prepare-stream", "ORDERS", "--dry-run"], &["stream", "redrive"]];
+    const COMMANDS: [&[&str]; 2] =
+        [&["prepare-stream", "ORDERS", "--into", "MIRROR", "--dry-run"], &["stream", "redrive"]];
 
     let mut servers = NatsCluster::start();
     servers.connect().await;

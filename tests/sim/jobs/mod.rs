@@ -28,6 +28,8 @@ const QUOTAS_BYTES: [u64; 2] = [24 * 1024, 128 * 1024];
 const RESTORED_QUOTA_BYTES: u64 = 4 * 1024 * 1024;
 /// A run with fewer jobs has shown too little.
 const JOBS_MIN: usize = 5;
+/// Its first faults are power failures, which leave the callers only two seconds.
+const SEED_WITH_FEW_JOBS: u64 = 640_529;
 
 const ALL_END: &str = "all jobs end";
 
@@ -102,20 +104,31 @@ fn check_export(backup: &SimulatedBackup) -> Verdict {
     ensure(books.open_orders() == jobs, "an export has each open job", || format!("{jobs:?} for {books:?}"))
 }
 
+/// Returns the exports.
+async fn load_through_faults(ring: &WorkshopRing) -> Result<Vec<SimulatedBackup>, String> {
+    tokio::select! {
+        biased;
+        backups = export_through_faults(ring) => backups,
+        never = load::run_caller(ring) => match never {},
+        never = load::run_caller(ring) => match never {},
+        never = load::make_trouble(ring) => match never {},
+    }
+}
+
 /// Returns one of the ring's exports.
 async fn run_workshop(seed: u64) -> Result<SimulatedBackup, String> {
     let ring = start_ring(seed, 0, QUOTAS_BYTES[(seed / 2 % 2) as usize]).await?;
     let _log = std::env::var_os("SIM_LOG").map(|_| log::print_with(ring.ring.clock()));
 
-    let mut backups = tokio::select! {
-        biased;
-        backups = export_through_faults(&ring) => backups?,
-        never = load::run_caller(&ring) => match never {},
-        never = load::run_caller(&ring) => match never {},
-        never = load::make_trouble(&ring) => match never {},
-    };
+    let mut backups = load_through_faults(&ring).await?;
+    let mut jobs = check_at_rest(&ring).await?.orders();
 
-    let jobs = check_at_rest(&ring).await?.orders();
+    // A few long outages can take nearly the whole run.
+    if jobs < JOBS_MIN {
+        backups.extend(load_through_faults(&ring).await?);
+        jobs = check_at_rest(&ring).await?.orders();
+    }
+
     ensure(jobs >= JOBS_MIN, "calls start jobs between faults", || format!("{jobs} jobs"))?;
     backups.iter().try_for_each(check_export)?;
 
@@ -145,6 +158,11 @@ fn run_seed(seed: u64) -> Verdict {
 #[test]
 fn every_job_ends_in_one_result_unless_it_is_cancelled() {
     seeds::assert_all_pass(seeds::selected("SIM_JOB_SEEDS", FEW), "sim-jobs", run_seed);
+}
+
+#[test]
+fn a_run_with_too_few_jobs_continues_through_further_faults() {
+    run_seed(SEED_WITH_FEW_JOBS).unwrap();
 }
 
 #[test]

@@ -59,28 +59,43 @@ pub(super) fn named_command<'a>(arguments: &[OsString], program: &'a Command) ->
     (command, path)
 }
 
-/// Moves the command before any leading flags: `nats-ring --json status` becomes `nats-ring status --json`.
+/// Moves the command before any leading flags: `nats-ring --json status` becomes `nats-ring status --json`, and
+/// `nats-ring --json state list` becomes `nats-ring state list --json`.
 pub(super) fn command_first(arguments: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    if let Some(command) = command_after_flags(&arguments, program) {
-        let name = arguments.remove(command);
-        arguments.insert(1, name);
+    move_command_to(&mut arguments, 1, program);
+
+    let command = arguments.get(1).and_then(|name| program.find_subcommand(name));
+    if let Some(group) = command.filter(|command| is_group(command)) {
+        move_command_to(&mut arguments, 2, group);
     }
 
     arguments
 }
 
-/// The index of the command, if flags precede it.
-fn command_after_flags(arguments: &[OsString], program: &Command) -> Option<usize> {
-    let mut index = 1;
+/// Whether the command only groups others, so that any flag after it belongs to one of those.
+fn is_group(command: &Command) -> bool {
+    command.has_subcommands() && command.get_arguments().next().is_none()
+}
+
+/// Moves a command of `parent` to `start`, if flags precede it from there on.
+fn move_command_to(arguments: &mut [OsString], start: usize, parent: &Command) {
+    if let Some(command) = command_after_flags(arguments, start, parent) {
+        arguments[start..=command].rotate_right(1);
+    }
+}
+
+/// The index of a command of `parent`, if flags precede it from `start` on.
+fn command_after_flags(arguments: &[OsString], start: usize, parent: &Command) -> Option<usize> {
+    let mut index = start;
     while let Some(flag) = arguments.get(index)?.to_str()?.strip_prefix("--").filter(|name| !name.is_empty()) {
         let takes_next =
-            !flag.contains('=') && takes_value(find_flag(program, flag)?, arguments.get(index + 1)?, program);
+            !flag.contains('=') && takes_value(find_flag(parent, flag)?, arguments.get(index + 1)?, parent);
         index += if takes_next { 2 } else { 1 };
     }
 
-    // The top level has no positional arguments, so any other word is reported as an unknown command.
-    (index > 1 && index < arguments.len() && !arguments[index].to_str()?.starts_with('-')).then_some(index)
+    // The parent has no positional arguments, so any other word is reported as an unknown command.
+    (index > start && index < arguments.len() && !arguments[index].to_str()?.starts_with('-')).then_some(index)
 }
 
 /// Whether `next` is the value of `flag`. A command name is never an optional value: `--supervise serve`.
@@ -90,10 +105,12 @@ fn takes_value(flag: &Arg, next: &OsStr, program: &Command) -> bool {
     flag.get_action().takes_values() && !flag.is_require_equals_set() && !(is_optional && is_flag_or_command())
 }
 
-/// Finds a flag by name in the program or any of its commands.
+/// Finds a flag by name in the program, then in its commands, and then in the commands of its groups.
 fn find_flag<'a>(program: &'a Command, flag: &str) -> Option<&'a Arg> {
-    let mut all = program.get_arguments().chain(program.get_subcommands().flat_map(Command::get_arguments));
-    all.find(|argument| argument.get_long() == Some(flag))
+    let nested = program.get_subcommands().filter(|command| is_group(command)).flat_map(Command::get_subcommands);
+    let commands = std::iter::once(program).chain(program.get_subcommands()).chain(nested);
+
+    commands.flat_map(Command::get_arguments).find(|argument| argument.get_long() == Some(flag))
 }
 
 #[cfg(test)]
@@ -120,6 +137,11 @@ mod tests {
             ("n --supervise serve", "n serve --supervise"),
             ("n --supervise false serve", "n serve --supervise false"),
             ("n --supervise --node a serve", "n serve --supervise --node a"),
+            ("n --nats a:1 stream redrive", "n stream redrive --nats a:1"),
+            ("n --nats a:1 state --json get key", "n state get --nats a:1 --json key"),
+            ("n --failing state list", "n state list --failing"),
+            ("n --json state lsit", "n state lsit --json"),
+            ("n --nodes 2 dev kill", "n dev --nodes 2 kill"),
         ] {
             assert_eq!(ordered(given), expected);
         }
@@ -132,8 +154,34 @@ mod tests {
             "n --nope status",
             "n -- status",
             "n --node",
+            "n state",
+            "n state --help",
+            "n state get --json list",
         ] {
             assert_eq!(ordered(unchanged), unchanged);
+        }
+    }
+
+    #[test]
+    fn every_command_that_connects_accepts_the_address_before_its_name() {
+        let program = Cli::command();
+        let connects = |command: &&Command| command.get_arguments().any(|arg| arg.get_long() == Some("nats"));
+        let mut lines = Vec::new();
+
+        for command in program.get_subcommands().filter(|command| command.get_name() != "dev") {
+            lines.extend(Some(command).filter(connects).map(|command| vec![command.get_name()]));
+
+            let nested = command.get_subcommands().filter(connects);
+            lines.extend(nested.map(|nested| vec![command.get_name(), nested.get_name()]));
+        }
+
+        assert!(lines.contains(&vec!["stream", "redrive"]), "{lines:?}");
+
+        for names in lines {
+            let given = [&["n", "--nats", "a:1"], &names[..]].concat();
+            let expected = [&["n"], &names[..], &["--nats", "a:1"]].concat();
+
+            assert_eq!(command_first(given.iter().map(OsString::from), &program), expected);
         }
     }
 

@@ -116,7 +116,7 @@ pub fn urls(links: &[Proxy]) -> String {
 
 pub async fn command(nats: &str, arguments: &[&str]) -> Output {
     let mut command = tokio::process::Command::new(PROGRAM);
-    command.env("NATS_RING_NATS", nats).args(arguments).kill_on_drop(true);
+    command.args(["--nats", nats]).args(arguments).kill_on_drop(true);
 
     tokio::time::timeout(ELECTION_LIMIT, command.output()).await.unwrap().unwrap()
 }

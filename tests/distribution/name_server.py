@@ -4,11 +4,12 @@ Usage: name_server.py ROOT COMMAND...; it needs a private network, in which it l
 """
 
 import os
+import select
 import socket
 import struct
 import subprocess
 import sys
-import threading
+import time
 
 ADDRESS = "127.0.0.2"
 NAME = b"\x04nats\x04ring\x04test\x00"
@@ -29,24 +30,31 @@ def response_to(query: bytes) -> bytes:
     return header + question + (record if is_known else b"")
 
 
-def serve_names(server: socket.socket) -> None:
-    while True:
-        query, client = server.recvfrom(4096)
-        server.sendto(response_to(query), client)
+def serve_names_until_connected(name_server: socket.socket, listener: socket.socket) -> None:
+    """Uses no thread, because glibc loads a library to end one, and cannot find it under chroot."""
+    deadline = time.monotonic() + LIMIT_SECONDS
+
+    while (seconds_left := deadline - time.monotonic()) > 0:
+        readable, _, _ = select.select([name_server, listener], [], [], seconds_left)
+        if listener in readable:
+            return
+
+        if name_server in readable:
+            query, client = name_server.recvfrom(4096)
+            name_server.sendto(response_to(query), client)
+
+    raise TimeoutError("the command did not connect")
 
 
 def main() -> None:
     name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     name_server.bind(("127.0.0.1", 53))
-    threading.Thread(target=serve_names, args=[name_server], daemon=True).start()
-
     listener = socket.create_server((ADDRESS, 4222))
-    listener.settimeout(LIMIT_SECONDS)
 
     os.chroot(sys.argv[1])
     with subprocess.Popen(sys.argv[2:], cwd="/") as command:
         try:
-            listener.accept()
+            serve_names_until_connected(name_server, listener)
         finally:
             command.kill()
 

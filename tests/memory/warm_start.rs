@@ -763,6 +763,62 @@ async fn a_removed_data_directory_is_rewritten() {
     fixture.assert_holds_all().await;
 }
 
+/// The fixture's next regular round of checkpoints is due only after the crash.
+#[tokio::test(start_paused = true)]
+async fn files_that_vanish_under_a_running_node_are_rewritten_within_seconds() {
+    for mistake in ["remove the directory", "remove the logs", "put an empty one there", "put a copy there"] {
+        let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+        let folder = fixture.folder.path();
+        let elsewhere = tempfile::tempdir_in(folder.parent().unwrap()).unwrap();
+
+        let replace_directory = |files: Vec<(PathBuf, Vec<u8>)>| {
+            std::fs::rename(folder, elsewhere.path().join("data")).unwrap();
+            std::fs::create_dir(folder).unwrap();
+            fixture.replace_files(files);
+        };
+
+        match mistake {
+            "remove the directory" => std::fs::remove_dir_all(folder).unwrap(),
+            "remove the logs" => fixture.files(".log").iter().for_each(|file| std::fs::remove_file(file).unwrap()),
+            "put an empty one there" => replace_directory(Vec::new()),
+            _ => replace_directory(fixture.read_files()),
+        }
+
+        fixture.ring.advance(SECOND * 3).await;
+        fixture.change().await;
+
+        for file in [".lock", ".ring", ".log"] {
+            assert_eq!(fixture.files(file).len(), 1, "{file} after the mistake to {mistake}");
+        }
+
+        fixture.end(&["a"]).await;
+        fixture.start(&["a"]).await;
+        fixture.assert_holds_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renamed_data_directory_raises_an_alert_and_stays_complete() {
+    let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    fixture.ring.node("a").monitor_by(|_| Default::default());
+
+    let elsewhere = tempfile::tempdir_in(fixture.folder.path().parent().unwrap()).unwrap();
+    let renamed = elsewhere.path().join("data");
+    std::fs::rename(fixture.folder.path(), &renamed).unwrap();
+
+    fixture.ring.advance(SECOND * 3).await;
+    assert_eq!(fixture.ring.node("a").health().alerts[0].name, "keep-failing");
+
+    // This includes a regular round of checkpoints.
+    fixture.ring.advance(SECOND * 25).await;
+    fixture.change().await;
+    fixture.end(&["a"]).await;
+
+    std::fs::rename(&renamed, fixture.folder.path()).unwrap();
+    fixture.start(&["a"]).await;
+    fixture.assert_holds_all().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_latest_config_survives_a_store_rollback() {
     let fixture = Fixture::new(1, Ending::Drained, &THREE).await;

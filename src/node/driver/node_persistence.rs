@@ -238,7 +238,7 @@ impl NodePersistence {
         let (outcome, (), (), ()) = tokio::join!(
             incarnation,
             self.record_renewals(&poller),
-            self.update_ring_file(agreed, &poller),
+            self.update_ring_file(dir, agreed, &poller),
             self.follow_loaded_files(dir, &poller),
         );
 
@@ -256,15 +256,15 @@ impl NodePersistence {
     }
 
     /// Rewrites the ring file whenever its content changes, until the incarnation ends.
-    async fn update_ring_file(&self, agreed: &AgreedMeta, poller: &MachinePoller) {
+    async fn update_ring_file(&self, dir: &DataDir, agreed: &AgreedMeta, poller: &MachinePoller) {
         let Some(interval) = self.checkpoint_interval else { return };
 
         let mut saved_version = None;
         loop {
             let changed = |machine: &Machine| {
-                // Rewrite periodically even without changes, in case the directory was emptied.
+                // Rewrite periodically even without changes, in case the file alone was removed.
                 let period = self.parts.clock.now().as_nanos() / interval.as_nanos().max(1) as u64;
-                let version = Some((machine.id()?, machine.backup_version(), period));
+                let version = Some((machine.id()?, machine.backup_version(), period, dir.recreations()));
                 (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
             };
 

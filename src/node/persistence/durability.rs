@@ -18,7 +18,7 @@ pub(super) struct DurabilityState {
     pub(super) is_checkpoint_failing: bool,
     /// The last sync could not save the stamp.
     pub(super) is_stamp_failing: bool,
-    /// Outdated files are holding up writes, and should be replaced before the next regular round.
+    /// Outdated files are holding up writes or are gone, and should be replaced before the next regular round.
     pub(super) wants_repair: bool,
 }
 

@@ -5,6 +5,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tempfile::NamedTempFile;
@@ -135,6 +136,16 @@ pub(super) fn file_prefix(parts: &NodeParts) -> String {
     format!("{}.{}", parts.ring, parts.node)
 }
 
+/// Where an open file is now. Writes to it succeed in any case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FileLocation {
+    InPlace,
+    /// The directory was renamed, and none has taken its place. Its files are still complete.
+    MovedWithDirectory,
+    /// The file was removed, or the directory at the configured path no longer has it.
+    Lost,
+}
+
 /// One node's files in the data directory, locked against other processes.
 #[derive(Debug)]
 pub(in crate::node) struct DataDir {
@@ -142,20 +153,27 @@ pub(in crate::node) struct DataDir {
     pub(super) prefix: String,
     /// `<ring>.<node>.lock`, which also holds the [`Stamp`].
     lock_file: Mutex<Arc<File>>,
+    recreations: AtomicU64,
 }
 
 impl DataDir {
+    fn new(folder: &Path, prefix: String, lock_file: File) -> Self {
+        let lock_file = Mutex::new(Arc::new(lock_file));
+
+        Self { folder: folder.to_owned(), prefix, lock_file, recreations: AtomicU64::new(0) }
+    }
+
     /// Locks the node's files. Returns `None` if another process holds the lock.
     pub(in crate::node) fn try_lock(parts: &NodeParts, folder: &Path) -> io::Result<Option<Self>> {
         let prefix = file_prefix(parts);
         let locked = open_locked(folder, &prefix)?;
-        Ok(locked.map(|file| Self { folder: folder.to_owned(), prefix, lock_file: Mutex::new(Arc::new(file)) }))
+        Ok(locked.map(|file| Self::new(folder, prefix, file)))
     }
 
     #[cfg(test)]
     pub(super) fn for_test(folder: &Path) -> io::Result<Self> {
         let file = open_locked(folder, "test")?.ok_or(io::ErrorKind::WouldBlock)?;
-        Ok(Self { folder: folder.to_owned(), prefix: "test".to_owned(), lock_file: Mutex::new(Arc::new(file)) })
+        Ok(Self::new(folder, "test".to_owned(), file))
     }
 
     /// Lets the next process in, even if parts of this one still refer to the directory. Does not wait for the disk.
@@ -163,16 +181,42 @@ impl DataDir {
         let _ = self.lock_file().unlock();
     }
 
-    /// Creates the directory and the lock file again if they were removed.
+    /// Finds out whether `path`, under which `file` was opened, still leads to it.
+    pub(super) fn locate(&self, file: &File, path: &Path) -> io::Result<FileLocation> {
+        let opened = file.metadata()?;
+
+        let is_in_place = match std::fs::metadata(path) {
+            Ok(named) => (named.dev(), named.ino()) == (opened.dev(), opened.ino()),
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => false,
+            Err(error) => return Err(at(path)(error)),
+        };
+
+        if is_in_place {
+            Ok(FileLocation::InPlace)
+        } else if opened.nlink() > 0 && !self.folder.is_dir() {
+            Ok(FileLocation::MovedWithDirectory)
+        } else {
+            Ok(FileLocation::Lost)
+        }
+    }
+
+    /// Creates the directory and the lock file again if they were removed. Locks a directory that has replaced them.
     pub(super) fn recreate_if_removed(&self) -> io::Result<()> {
-        let lock_file = self.lock_file();
-        if lock_file.metadata()?.nlink() == 0 {
+        let path = lock_path(&self.folder, &self.prefix);
+
+        if self.locate(&self.lock_file(), &path)? == FileLocation::Lost {
             let file = open_locked(&self.folder, &self.prefix)?;
             let file = file.ok_or_else(|| io::Error::other("another process has locked the directory"))?;
             *self.lock_slot() = Arc::new(file);
+            self.recreations.fetch_add(1, Ordering::SeqCst);
         }
 
         Ok(())
+    }
+
+    /// How often [`DataDir::recreate_if_removed`] has had to start afresh. Does not wait for the disk.
+    pub(in crate::node) fn recreations(&self) -> u64 {
+        self.recreations.load(Ordering::SeqCst)
     }
 
     fn lock_slot(&self) -> MutexGuard<'_, Arc<File>> {

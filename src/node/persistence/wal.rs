@@ -7,8 +7,8 @@
 //! Runtime threads only queue records, each with a *ticket*, its number in the queue. The writer (see `wal_writer`)
 //! flushes the queue to the file and *releases* the tickets. An acknowledgement waits for that through `Wal::written`.
 //!
-//! If the log cannot be written, it is *paused*: the files stay, but are marked as outdated until a round of
-//! checkpoints has replaced them all.
+//! If the log cannot be written or has been removed, it is *paused*: the files stay, but are marked as outdated until a
+//! round of checkpoints has replaced them all.
 //!
 //! # Locks
 //!
@@ -46,7 +46,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
 use super::durability::DurabilityState;
-use super::files::{DataDir, FileKind, at, create_private};
+use super::files::{DataDir, FileKind, FileLocation, at, create_private};
 use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::RingShape;
@@ -583,6 +583,10 @@ impl Wal {
 
         self.flush();
 
+        if let Some(file) = &current_file {
+            self.check_location(file, end.log);
+        }
+
         let synced = previous_file.iter().chain(&current_file).try_for_each(|file| file.sync_data());
         let mut state = self.state();
         match synced {
@@ -606,6 +610,27 @@ impl Wal {
         self.on_sync.notify_waiters();
 
         is_logging
+    }
+
+    /// Acts if the next process would not find the log `number` in the data directory.
+    fn check_location(&self, file: &File, number: u64) {
+        let path = self.dir.numbered_path(FileKind::Log, number);
+
+        match self.dir.locate(file, &path) {
+            // An error does not show that the log is gone, and the next round of checkpoints reports it.
+            Ok(FileLocation::InPlace) | Err(_) => {}
+
+            // Logging continues, because the node may be restarted with the new name.
+            Ok(FileLocation::MovedWithDirectory) => self.alert.set(&self.dir.folder, &"the directory was renamed"),
+
+            Ok(FileLocation::Lost) => {
+                let mut state = self.state();
+                self.pause(&mut state, &io::Error::other(format!("{} was removed or replaced", path.display())));
+
+                // The disk probably works, so there is no reason to wait for the next regular round.
+                state.durability.wants_repair = true;
+            }
+        }
     }
 
     /// Like `sync`, but does no I/O if all records are durable already.

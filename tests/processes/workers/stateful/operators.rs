@@ -175,7 +175,8 @@ async fn a_ring_says_what_its_state_survives_and_what_it_lacks_for_production() 
 
     for name in ["w2", "w3", "w4"] {
         let data_dir = ring.folder_of(name).join("data");
-        ring.spawn(name, &format!("{PATIENT} --partitions 8 --sync --data-dir {}", data_dir.display()), SCRIPTED);
+        let flags = format!("{PATIENT} --partitions 8 --sync --snapshot-interval 1h --data-dir {}", data_dir.display());
+        ring.spawn(name, &flags, SCRIPTED);
     }
 
     ring.billing.wait_for_line("status", "but not a restart of all nodes. For production: give w1 --data-dir").await;
@@ -191,6 +192,10 @@ async fn a_ring_says_what_its_state_survives_and_what_it_lacks_for_production() 
 
     let status: Value = serde_json::from_str(&ring.billing.run("status --json", 0).await).unwrap();
     assert_eq!(status["durability"], json!({ "summary": summary, "missing": [] }));
+
+    let folder = ring.folder_of("w3");
+    std::fs::rename(folder.join("data"), folder.join("renamed")).unwrap();
+    ring.billing.wait_for_line("status", "For production: repair the data directory of w3").await;
 }
 
 #[tokio::test]

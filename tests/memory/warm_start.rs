@@ -133,6 +133,14 @@ impl Fixture {
         files.into_iter().for_each(|(path, bytes)| std::fs::write(path, bytes).unwrap());
     }
 
+    /// Removes the files whose name contains `part`.
+    fn remove_files(&self, part: &str) {
+        let files = self.files(part);
+        assert!(!files.is_empty(), "no file's name contains {part}");
+
+        files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    }
+
     /// Restarts node `a`, and returns the files that it had in between.
     async fn restart_with_backup(&self) -> Vec<(PathBuf, Vec<u8>)> {
         self.end(&["a"]).await;
@@ -779,7 +787,7 @@ async fn files_that_vanish_under_a_running_node_are_rewritten_within_seconds() {
 
         match mistake {
             "remove the directory" => std::fs::remove_dir_all(folder).unwrap(),
-            "remove the logs" => fixture.files(".log").iter().for_each(|file| std::fs::remove_file(file).unwrap()),
+            "remove the logs" => fixture.remove_files(".log"),
             "put an empty one there" => replace_directory(Vec::new()),
             _ => replace_directory(fixture.read_files()),
         }
@@ -795,6 +803,101 @@ async fn files_that_vanish_under_a_running_node_are_rewritten_within_seconds() {
         fixture.start(&["a"]).await;
         fixture.assert_holds_all().await;
     }
+}
+
+/// No regular round of checkpoints is due between the mistake and the node's end.
+#[tokio::test(start_paused = true)]
+async fn files_that_change_under_a_running_node_are_rewritten_within_seconds() {
+    let mistakes = ["remove the checkpoints", "copy old checkpoints in", "copy the log in", "copy an old backup in"];
+
+    for mistake in mistakes {
+        let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+        fixture.ring.advance(SECOND * 20).await;
+        let old_backup = fixture.read_files();
+
+        let old_logs = fixture.files(".log");
+        while fixture.files(".log") == old_logs {
+            fixture.change().await;
+        }
+
+        let recent_backup = fixture.read_files();
+        fixture.change().await;
+
+        // Like `cp`, this overwrites each file in place.
+        let copy_in = |backup: Vec<(PathBuf, Vec<u8>)>, suffix: &str| {
+            let selected = backup.into_iter().filter(|(path, _)| path.to_str().unwrap().ends_with(suffix));
+            selected.for_each(|(path, bytes)| std::fs::write(path, bytes).unwrap());
+        };
+
+        match mistake {
+            "remove the checkpoints" => fixture.remove_files(".base"),
+            "copy old checkpoints in" => copy_in(old_backup, ".base"),
+            "copy the log in" => copy_in(recent_backup, ".log"),
+            _ => copy_in(old_backup, ""),
+        }
+
+        println!("the mistake is to {mistake}");
+        fixture.change().await;
+        fixture.end(&["a"]).await;
+        fixture.start(&["a"]).await;
+        fixture.assert_holds_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_rewrites_checkpoints_that_have_just_been_removed() {
+    let fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    fixture.ring.advance(SECOND * 25).await;
+
+    fixture.remove_files(".base");
+    fixture.ring.leave("a").await.unwrap();
+
+    fixture.start(&["a"]).await;
+    fixture.assert_holds_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reading_and_linking_the_files_causes_no_extra_checkpoints() {
+    let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    fixture.ring.advance(SECOND * 25).await;
+    assert_eq!(fixture.files(".2.log").len(), 1, "one round has rotated the log");
+
+    let backup = tempfile::tempdir_in(fixture.folder.path().parent().unwrap()).unwrap();
+    for (path, _) in fixture.read_files() {
+        std::fs::hard_link(&path, backup.path().join(path.file_name().unwrap())).unwrap();
+    }
+
+    fixture.change().await;
+    fixture.change().await;
+    assert_eq!(fixture.files(".2.log").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_a_log_saves_to_the_configured_path_after_a_rename() {
+    let fixture = Fixture::new(1, Ending::Drained, &["a"]).await;
+    let elsewhere = tempfile::tempdir_in(fixture.folder.path().parent().unwrap()).unwrap();
+    std::fs::rename(fixture.folder.path(), elsewhere.path().join("data")).unwrap();
+
+    fixture.end(&["a"]).await;
+    fixture.start(&["a"]).await;
+    fixture.assert_holds_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn renaming_the_data_directory_back_ends_the_alert() {
+    let fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    fixture.ring.node("a").monitor_by(|_| Default::default());
+    let is_failing = || fixture.ring.node("a").health().alerts.iter().any(|alert| alert.is_active());
+
+    let elsewhere = tempfile::tempdir_in(fixture.folder.path().parent().unwrap()).unwrap();
+    let renamed = elsewhere.path().join("data");
+    std::fs::rename(fixture.folder.path(), &renamed).unwrap();
+    fixture.ring.advance(SECOND * 3).await;
+    assert!(is_failing());
+
+    std::fs::rename(&renamed, fixture.folder.path()).unwrap();
+    fixture.ring.advance(SECOND * 8).await;
+    assert!(!is_failing());
 }
 
 #[tokio::test(start_paused = true)]

@@ -264,7 +264,7 @@ impl NodePersistence {
             let changed = |machine: &Machine| {
                 // Rewrite periodically even without changes, in case the file alone was removed.
                 let period = self.parts.clock.now().as_nanos() / interval.as_nanos().max(1) as u64;
-                let version = Some((machine.id()?, machine.backup_version(), period, dir.recreations()));
+                let version = Some((machine.id()?, machine.backup_version(), period, dir.disturbances()));
                 (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
             };
 

@@ -10,6 +10,8 @@ pub(in crate::node) struct PersistenceAlert(Arc<Mutex<Conditions>>);
 #[derive(Debug, Default)]
 struct Conditions {
     write_error: Option<String>,
+    /// The configured path, while the directory has another name. That explains any `write_error`.
+    renamed_from: Option<PathBuf>,
     /// The directories of files that were moved aside, oldest first.
     unused: Vec<PathBuf>,
     /// A fault that a test has injected.
@@ -18,9 +20,23 @@ struct Conditions {
 }
 
 impl PersistenceAlert {
-    /// The latest failure to write.
+    /// Why the node cannot write to the directory.
     pub(in crate::node) fn get(&self) -> Option<String> {
-        self.conditions().write_error.clone()
+        let conditions = self.conditions();
+
+        match &conditions.renamed_from {
+            Some(path) => Some(format!("cannot write to {}: the directory was renamed", path.display())),
+            None => conditions.write_error.clone(),
+        }
+    }
+
+    pub(super) fn set_renamed(&self, configured_path: &Path) {
+        self.conditions().renamed_from = Some(configured_path.to_owned());
+    }
+
+    /// Returns whether the directory was marked as renamed.
+    pub(super) fn clear_renamed(&self) -> bool {
+        self.conditions().renamed_from.take().is_some()
     }
 
     pub(in crate::node) fn set(&self, path: &Path, error: &dyn std::fmt::Display) {

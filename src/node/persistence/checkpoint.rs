@@ -17,11 +17,11 @@ use super::wal_writer::flush_continuously;
 use crate::node::base::{NodeParts, RingShape};
 use crate::types::{Epoch, PartitionId, Version};
 
-/// Interval between checks for replicas that lack a checkpoint.
+/// Interval between checks for replicas that lack a checkpoint, and between inspections of the files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest interval between fsyncs, which bounds the writes lost in a power failure.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest interval between attempts to replace outdated files while they hold up writes.
+/// Longest interval between attempts to replace files that are disturbed, or outdated and holding up writes.
 const REPAIR_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Writes the queued records, and periodically syncs the log and saves the usage record. None of these waits for
@@ -55,13 +55,19 @@ pub(in crate::node) async fn write_checkpoints(
 ) -> Result<(), String> {
     let mut next_full_round_at = parts.clock.now() + interval;
     let mut next_repair_at = parts.clock.now();
+    let mut next_inspection_at = parts.clock.now();
     let mut repair_delay = CHECK_INTERVAL;
 
     loop {
         let _ = tokio::time::timeout(CHECK_INTERVAL, wal.checkpoint_wanted.notified()).await;
 
-        if !wal.state().is_outdated {
+        if !wal.needs_repair() {
             repair_delay = CHECK_INTERVAL;
+        }
+
+        let is_inspection_due = parts.clock.now() >= next_inspection_at;
+        if is_inspection_due {
+            next_inspection_at = parts.clock.now() + CHECK_INTERVAL;
         }
 
         let is_repair = parts.clock.now() >= next_repair_at && wal.take_repair_request();
@@ -73,6 +79,10 @@ pub(in crate::node) async fn write_checkpoints(
 
         let work = move || {
             let _round = lock(&wal.checkpoint_round);
+            if is_inspection_due {
+                wal.inspect();
+            }
+
             let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
             if is_full_round {
                 round.checkpoint_all();
@@ -116,14 +126,12 @@ impl Wal {
 
         let round = CheckpointRound { wal: self, position: &position, parts, shape };
         let unsaved = round.checkpoint_new();
+
+        self.inspect();
         let is_logging = self.sync();
-        let state = self.state();
-        let is_outdated = state.is_outdated;
-        let log_path = self.dir.numbered_path(FileKind::Log, state.end.log);
+        let log_path = self.dir.numbered_path(FileKind::Log, self.state().end.log);
 
-        drop(state);
-
-        if is_logging && !is_outdated && log_path.exists() {
+        if is_logging && !self.needs_repair() && log_path.exists() {
             return unsaved;
         }
 
@@ -189,6 +197,8 @@ impl CheckpointRound<'_> {
             return None;
         }
 
+        self.wal.take_inventory().inspect_err(|error| self.report(error)).ok()?;
+
         let Checkpoints { written, failed } = self.checkpoint_each(|_| true);
 
         // A recoverable replica got no new checkpoint, because the disk is full or the incarnation has ended. Keep the
@@ -221,10 +231,12 @@ impl CheckpointRound<'_> {
             FileKind::Snapshot => false,
         };
 
-        self.wal.dir.remove(is_obsolete).inspect_err(|error| self.report(error)).ok()?;
+        let removed = self.wal.dir.remove(is_obsolete).inspect_err(|error| self.report(error)).ok()?;
+        removed.iter().for_each(|file| lock(&self.wal.inventory).remove(file));
 
         let mut state = self.wal.state();
         state.file.as_ref()?;
+        state.durability.needs_rewrite = false;
 
         let was_outdated = std::mem::take(&mut state.is_outdated);
         drop(state);
@@ -310,6 +322,7 @@ impl CheckpointRound<'_> {
 
         let Some(staged) = staged? else { return Ok(Some(0)) };
         let bytes = staged.commit(dir, FileKind::Checkpoint, partition)?;
+        lock(&self.wal.inventory).add(dir, FileKind::Checkpoint, partition.get().into())?;
 
         let mut state = self.wal.state();
         if !is_valid(state.checkpointing.take()) {

@@ -97,6 +97,7 @@ pub(in crate::node) fn load(
             None => false,
         })?;
 
+        wal.take_inventory()?;
         Some(wal)
     } else {
         // Without a log, the files become stale as soon as the node runs. From now on only the archive has them.
@@ -264,7 +265,8 @@ pub(in crate::node) fn save(
     retained: &RetainedReplicas,
     last_replicas: &BTreeSet<PartitionId>,
 ) -> BTreeSet<PartitionId> {
-    if let Err(error) = dir.recreate_if_removed() {
+    // Without a log, a renamed directory holds nothing that is worth continuing.
+    if let Err(error) = dir.recreate_unless_in_place() {
         tracing::warn!(%error, "failed to save replicas to disk; none will be available after a restart");
         return retained.partitions();
     }

@@ -18,8 +18,10 @@ pub(super) struct DurabilityState {
     pub(super) is_checkpoint_failing: bool,
     /// The last sync could not save the stamp.
     pub(super) is_stamp_failing: bool,
-    /// Outdated files are holding up writes or are gone, and should be replaced before the next regular round.
+    /// Outdated files are holding up writes, and should be replaced before the next regular round.
     pub(super) wants_repair: bool,
+    /// Another process has disturbed the files (see `inspection`), and no full round has replaced them yet.
+    pub(super) needs_rewrite: bool,
 }
 
 impl Wal {
@@ -71,9 +73,17 @@ impl Wal {
         partitions.iter().map(|id| state.recoverable.contains(id) && !unsynced.contains(id)).collect()
     }
 
-    /// Whether a repair has been requested since the last call, and is still needed.
+    /// Whether the files are disturbed, or a repair has been requested since the last call and is still needed.
     pub(super) fn take_repair_request(&self) -> bool {
         let mut state = self.state();
-        std::mem::take(&mut state.durability.wants_repair) && state.is_outdated
+        let is_requested = std::mem::take(&mut state.durability.wants_repair);
+
+        state.durability.needs_rewrite || (is_requested && state.is_outdated)
+    }
+
+    /// Whether a restart could not use the files until a full round has replaced them.
+    pub(super) fn needs_repair(&self) -> bool {
+        let state = self.state();
+        state.is_outdated || state.durability.needs_rewrite
     }
 }

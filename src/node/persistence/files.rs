@@ -153,14 +153,14 @@ pub(in crate::node) struct DataDir {
     pub(super) prefix: String,
     /// `<ring>.<node>.lock`, which also holds the [`Stamp`].
     lock_file: Mutex<Arc<File>>,
-    recreations: AtomicU64,
+    disturbances: AtomicU64,
 }
 
 impl DataDir {
     fn new(folder: &Path, prefix: String, lock_file: File) -> Self {
         let lock_file = Mutex::new(Arc::new(lock_file));
 
-        Self { folder: folder.to_owned(), prefix, lock_file, recreations: AtomicU64::new(0) }
+        Self { folder: folder.to_owned(), prefix, lock_file, disturbances: AtomicU64::new(0) }
     }
 
     /// Locks the node's files. Returns `None` if another process holds the lock.
@@ -202,21 +202,40 @@ impl DataDir {
 
     /// Creates the directory and the lock file again if they were removed. Locks a directory that has replaced them.
     pub(super) fn recreate_if_removed(&self) -> io::Result<()> {
-        let path = lock_path(&self.folder, &self.prefix);
-
-        if self.locate(&self.lock_file(), &path)? == FileLocation::Lost {
-            let file = open_locked(&self.folder, &self.prefix)?;
-            let file = file.ok_or_else(|| io::Error::other("another process has locked the directory"))?;
-            *self.lock_slot() = Arc::new(file);
-            self.recreations.fetch_add(1, Ordering::SeqCst);
+        match self.locate_lock_file()? {
+            FileLocation::InPlace | FileLocation::MovedWithDirectory => Ok(()),
+            FileLocation::Lost => self.recreate(),
         }
+    }
 
+    /// Like [`DataDir::recreate_if_removed`], but also gives up a directory that was renamed.
+    pub(super) fn recreate_unless_in_place(&self) -> io::Result<()> {
+        match self.locate_lock_file()? {
+            FileLocation::InPlace => Ok(()),
+            FileLocation::MovedWithDirectory | FileLocation::Lost => self.recreate(),
+        }
+    }
+
+    fn locate_lock_file(&self) -> io::Result<FileLocation> {
+        self.locate(&self.lock_file(), &lock_path(&self.folder, &self.prefix))
+    }
+
+    fn recreate(&self) -> io::Result<()> {
+        let file = open_locked(&self.folder, &self.prefix)?;
+        let file = file.ok_or_else(|| io::Error::other("another process has locked the directory"))?;
+
+        *self.lock_slot() = Arc::new(file);
+        self.count_disturbance();
         Ok(())
     }
 
-    /// How often [`DataDir::recreate_if_removed`] has had to start afresh. Does not wait for the disk.
-    pub(in crate::node) fn recreations(&self) -> u64 {
-        self.recreations.load(Ordering::SeqCst)
+    pub(super) fn count_disturbance(&self) {
+        self.disturbances.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Increases whenever another process is found to have removed or changed files. Does not wait for the disk.
+    pub(in crate::node) fn disturbances(&self) -> u64 {
+        self.disturbances.load(Ordering::SeqCst)
     }
 
     fn lock_slot(&self) -> MutexGuard<'_, Arc<File>> {
@@ -247,14 +266,18 @@ impl DataDir {
         Ok(data_files_in(&self.folder)?.into_iter().filter(|file| file.prefix == self.prefix).collect())
     }
 
-    /// Removes the data files that `is_obsolete` selects, durably.
-    pub(super) fn remove(&self, is_obsolete: impl Fn(&DataFile) -> bool) -> io::Result<()> {
+    /// Removes the data files that `is_obsolete` selects, durably, and returns them.
+    pub(super) fn remove(&self, is_obsolete: impl Fn(&DataFile) -> bool) -> io::Result<Vec<DataFile>> {
         let obsolete: Vec<DataFile> = self.list()?.into_iter().filter(is_obsolete).collect();
         for file in &obsolete {
             std::fs::remove_file(&file.path).map_err(at(&file.path))?;
         }
 
-        if obsolete.is_empty() { Ok(()) } else { self.sync() }
+        if !obsolete.is_empty() {
+            self.sync()?;
+        }
+
+        Ok(obsolete)
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {

@@ -13,6 +13,7 @@ pub(super) mod data_dir;
 mod durability;
 mod files;
 mod freshness;
+mod inspection;
 pub(super) mod last_write;
 mod loaded;
 mod replay;

@@ -14,7 +14,7 @@
 //!
 //! A thread takes the mutexes in this order, and may skip any:
 //!
-//! 1. `checkpoint_round`, for a round of checkpoints.
+//! 1. `checkpoint_round`, for a round of checkpoints or an inspection, and then `inventory`.
 //! 2. `syncing`, so that the synced position only advances.
 //! 3. `flushing`, so that records reach the file in the order of the queue.
 //! 4. `stamping`, so that an older stamp cannot overwrite a newer one.
@@ -46,7 +46,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
 use super::durability::DurabilityState;
-use super::files::{DataDir, FileKind, FileLocation, at, create_private};
+use super::files::{DataDir, FileKind, at, create_private};
+use super::inspection::Inventory;
 use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::RingShape;
@@ -157,6 +158,7 @@ pub(in crate::node) struct Wal {
     syncing: Mutex<()>,
     stamping: Mutex<()>,
     pub(super) checkpoint_round: Mutex<()>,
+    pub(super) inventory: Mutex<Inventory>,
     pub(super) warning_throttle: Throttle,
     pub(super) alert: PersistenceAlert,
 }
@@ -382,7 +384,7 @@ impl Wal {
     }
 
     /// Stops logging. The new ticket delays acknowledgements until `flush` has marked the files as outdated.
-    fn pause(&self, state: &mut WalState, error: &io::Error) {
+    pub(super) fn pause(&self, state: &mut WalState, error: &io::Error) {
         self.alert.set(&self.dir.folder, error);
 
         if state.file.take().is_none() {
@@ -531,6 +533,7 @@ impl Wal {
             syncing: Mutex::default(),
             stamping: Mutex::default(),
             checkpoint_round: Mutex::default(),
+            inventory: Mutex::default(),
             warning_throttle: Throttle::new(WARNING_INTERVAL),
             alert,
         })
@@ -583,10 +586,6 @@ impl Wal {
 
         self.flush();
 
-        if let Some(file) = &current_file {
-            self.check_location(file, end.log);
-        }
-
         let synced = previous_file.iter().chain(&current_file).try_for_each(|file| file.sync_data());
         let mut state = self.state();
         match synced {
@@ -610,27 +609,6 @@ impl Wal {
         self.on_sync.notify_waiters();
 
         is_logging
-    }
-
-    /// Acts if the next process would not find the log `number` in the data directory.
-    fn check_location(&self, file: &File, number: u64) {
-        let path = self.dir.numbered_path(FileKind::Log, number);
-
-        match self.dir.locate(file, &path) {
-            // An error does not show that the log is gone, and the next round of checkpoints reports it.
-            Ok(FileLocation::InPlace) | Err(_) => {}
-
-            // Logging continues, because the node may be restarted with the new name.
-            Ok(FileLocation::MovedWithDirectory) => self.alert.set(&self.dir.folder, &"the directory was renamed"),
-
-            Ok(FileLocation::Lost) => {
-                let mut state = self.state();
-                self.pause(&mut state, &io::Error::other(format!("{} was removed or replaced", path.display())));
-
-                // The disk probably works, so there is no reason to wait for the next regular round.
-                state.durability.wants_repair = true;
-            }
-        }
     }
 
     /// Like `sync`, but does no I/O if all records are durable already.

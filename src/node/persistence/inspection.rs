@@ -1,0 +1,185 @@
+//! Notices when another process removes or changes the files that a restart needs, as when an operator empties the data
+//! directory or copies a backup into it. Writes to the open log succeed in any case, so they do not reveal that.
+//!
+//! The replicas are still in memory, so the remedy is a full round of checkpoints. Start at `Wal::inspect`. All
+//! functions block.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::SystemTime;
+
+use super::files::{DataDir, DataFile, FileKind, FileLocation, at, if_present};
+use super::wal::{Wal, lock};
+
+/// How much of the end of the current log is read again by the next inspection.
+const SAMPLE_BYTES: u64 = 4096;
+
+/// A file's length and modification time. Reading, linking or renaming the file changes neither.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Fingerprint {
+    bytes: u64,
+    modified: SystemTime,
+}
+
+impl Fingerprint {
+    /// Returns `None` if there is no such file.
+    fn of(path: &Path) -> io::Result<Option<Self>> {
+        let Some(metadata) = if_present(std::fs::metadata(path)).map_err(at(path))? else { return Ok(None) };
+
+        Ok(Some(Self { bytes: metadata.len(), modified: metadata.modified()? }))
+    }
+}
+
+/// The fingerprints of data files, by kind and number.
+type Fingerprints = BTreeMap<(FileKind, u64), Fingerprint>;
+
+/// Covers all of the node's data files except the log that is still being written.
+fn read_fingerprints(dir: &DataDir, current_log: u64) -> io::Result<Fingerprints> {
+    let mut fingerprints = Fingerprints::new();
+
+    for DataFile { kind, number, path, .. } in dir.list()? {
+        if (kind, number) != (FileKind::Log, current_log)
+            && let Some(fingerprint) = Fingerprint::of(&path)?
+        {
+            fingerprints.insert((kind, number), fingerprint);
+        }
+    }
+
+    Ok(fingerprints)
+}
+
+/// Bytes from the end of a log. The log's length would not show that an older copy has overwritten it, because the next
+/// record is still written at the same offset, after a hole.
+#[derive(Debug, Default)]
+struct LogSample {
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+impl LogSample {
+    fn read(log: &File) -> io::Result<Self> {
+        let length = log.metadata()?.len();
+        let offset = length.saturating_sub(SAMPLE_BYTES);
+
+        let mut bytes = vec![0; (length - offset) as usize];
+        log.read_exact_at(&mut bytes, offset)?;
+
+        Ok(Self { offset, bytes })
+    }
+
+    fn is_in(&self, log: &File) -> io::Result<bool> {
+        let mut bytes = vec![0; self.bytes.len()];
+
+        match log.read_exact_at(&mut bytes, self.offset) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            result => result.map(|()| bytes == self.bytes),
+        }
+    }
+}
+
+/// The node's data files, as this process has left them.
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    fingerprints: Fingerprints,
+    current_log: LogSample,
+}
+
+impl Inventory {
+    /// Records a file that has just been written.
+    pub(super) fn add(&mut self, dir: &DataDir, kind: FileKind, number: u64) -> io::Result<()> {
+        let path = dir.numbered_path(kind, number);
+        let fingerprint = Fingerprint::of(&path)?.ok_or_else(|| at(&path)(io::ErrorKind::NotFound.into()))?;
+
+        self.fingerprints.insert((kind, number), fingerprint);
+        Ok(())
+    }
+
+    /// Records that this process has removed a file.
+    pub(super) fn remove(&mut self, file: &DataFile) {
+        self.fingerprints.remove(&(file.kind, file.number));
+    }
+
+    /// Whether the current log still has the bytes that the last call saw.
+    fn is_log_intact(&mut self, path: &Path) -> io::Result<bool> {
+        let log = File::open(path)?;
+
+        // In this order, a change between the two reads is noticed now or by the next call.
+        let next_sample = LogSample::read(&log)?;
+        let is_intact = self.current_log.is_in(&log)?;
+
+        self.current_log = next_sample;
+        Ok(is_intact)
+    }
+}
+
+impl Wal {
+    /// Accepts the files as they are now. Earlier logs must have been flushed.
+    pub(super) fn take_inventory(&self) -> io::Result<()> {
+        let current_log = self.state().end.log;
+        let fingerprints = read_fingerprints(&self.dir, current_log)?;
+
+        *lock(&self.inventory) = Inventory { fingerprints, current_log: LogSample::default() };
+        Ok(())
+    }
+
+    /// Compares the directory with the inventory, and requests a repair if they differ. The caller must hold
+    /// `checkpoint_round`, so that this process does not change the files meanwhile.
+    pub(super) fn inspect(&self) {
+        match self.find_difference() {
+            Ok(None) => {}
+            Ok(Some(difference)) => self.request_rewrite(difference),
+
+            // An error does not show that a file has changed, and the next round of checkpoints reports it.
+            Err(error) => tracing::debug!(%error, "cannot inspect the data directory"),
+        }
+    }
+
+    /// Also pauses the log if it is lost, and keeps the alert about a renamed directory current.
+    fn find_difference(&self) -> io::Result<Option<&'static str>> {
+        let state = self.state();
+        let Some(log) = state.file.clone() else { return Ok(None) };
+        let number = state.end.log;
+        drop(state);
+
+        let path = self.dir.numbered_path(FileKind::Log, number);
+        let location = self.dir.locate(&log, &path)?;
+
+        // Logging continues, because the node may be restarted with the new name.
+        if location == FileLocation::MovedWithDirectory {
+            self.alert.set_renamed(&self.dir.folder);
+            return Ok(None);
+        }
+
+        let was_renamed = self.alert.clear_renamed();
+        let mut inventory = lock(&self.inventory);
+
+        if location == FileLocation::Lost || !inventory.is_log_intact(&path)? {
+            let error = io::Error::other(format!("{} was removed or replaced", path.display()));
+            self.pause(&mut self.state(), &error);
+
+            return Ok(Some("the write-ahead log was removed or replaced"));
+        }
+
+        // No checkpoint could be written while it was away.
+        if was_renamed {
+            return Ok(Some("the directory was renamed back"));
+        }
+
+        let has_changed = read_fingerprints(&self.dir, number)? != inventory.fingerprints;
+        Ok(has_changed.then_some("another process has added, changed or removed files"))
+    }
+
+    fn request_rewrite(&self, reason: &str) {
+        let was_requested = std::mem::replace(&mut self.state().durability.needs_rewrite, true);
+        if was_requested {
+            return;
+        }
+
+        tracing::warn!(reason, folder = %self.dir.folder.display(), "writing the data directory's files again");
+        self.dir.count_disturbance();
+        self.checkpoint_wanted.notify_one();
+    }
+}

@@ -808,7 +808,14 @@ async fn files_that_vanish_under_a_running_node_are_rewritten_within_seconds() {
 /// No regular round of checkpoints is due between the mistake and the node's end.
 #[tokio::test(start_paused = true)]
 async fn files_that_change_under_a_running_node_are_rewritten_within_seconds() {
-    let mistakes = ["remove the checkpoints", "copy old checkpoints in", "copy the log in", "copy an old backup in"];
+    let mistakes = [
+        "remove the checkpoints",
+        "copy old checkpoints in",
+        "copy the log in",
+        "copy the log out and in at once",
+        "copy a log with a higher number in",
+        "copy an old backup in",
+    ];
 
     for mistake in mistakes {
         let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
@@ -833,6 +840,16 @@ async fn files_that_change_under_a_running_node_are_rewritten_within_seconds() {
             "remove the checkpoints" => fixture.remove_files(".base"),
             "copy old checkpoints in" => copy_in(old_backup, ".base"),
             "copy the log in" => copy_in(recent_backup, ".log"),
+            "copy the log out and in at once" => {
+                let backup = fixture.read_files();
+                fixture.cache().set("between the copies".into(), "1".into(), None).await.unwrap();
+                copy_in(backup, ".log");
+            }
+            "copy a log with a higher number in" => {
+                let is_log = |path: &PathBuf| path.extension().unwrap() == "log";
+                let (_, log) = old_backup.into_iter().find(|(path, _)| is_log(path)).unwrap();
+                std::fs::write(fixture.folder.path().join("test-ring.a.99.log"), log).unwrap();
+            }
             _ => copy_in(old_backup, ""),
         }
 

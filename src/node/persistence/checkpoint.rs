@@ -127,8 +127,9 @@ impl Wal {
         let round = CheckpointRound { wal: self, position: &position, parts, shape };
         let unsaved = round.checkpoint_new();
 
-        self.inspect();
         let is_logging = self.sync();
+        self.inspect();
+
         let log_path = self.dir.numbered_path(FileKind::Log, self.state().end.log);
 
         if is_logging && !self.needs_repair() && log_path.exists() {
@@ -207,16 +208,16 @@ impl CheckpointRound<'_> {
             return None;
         }
 
-        self.remove_before(first_log)?;
+        self.remove_superseded(first_log)?;
         let bytes: u64 = written.values().sum();
         tracing::debug!(bytes, took = ?self.parts.clock.now().since(started_at), "checkpoint written");
 
         Some(failed)
     }
 
-    /// Removes the logs numbered below `first_log`, and the checkpoints of partitions that are no longer held. Files
-    /// that were outdated are then valid again.
-    fn remove_before(&self, first_log: u64) -> Option<()> {
+    /// Removes all logs but the current one, and the checkpoints of partitions that are no longer held. Files that were
+    /// outdated are then valid again.
+    fn remove_superseded(&self, current_log: u64) -> Option<()> {
         let recoverable = self.wal.state().recoverable.clone();
 
         // The record that the new checkpoints supersede the old logs must be durable before the removal.
@@ -226,7 +227,8 @@ impl CheckpointRound<'_> {
         }
 
         let is_obsolete = |file: &DataFile| match file.kind {
-            FileKind::Log => file.number < first_log,
+            // A log with a higher number has been copied in, and a restart would take it for the newest.
+            FileKind::Log => file.number != current_log,
             FileKind::Checkpoint => file.partition().is_none_or(|partition| !recoverable.contains(&partition)),
             FileKind::Snapshot => false,
         };

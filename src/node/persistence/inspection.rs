@@ -5,17 +5,14 @@
 //! functions block.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::SystemTime;
 
 use super::files::{DataDir, DataFile, FileKind, FileLocation, at, if_present};
-use super::wal::{Wal, lock};
-
-/// How much of the end of the current log is read again by the next inspection.
-const SAMPLE_BYTES: u64 = 4096;
+use super::log_reader::{LogError, LogReader};
+use super::stamp::WalPosition;
+use super::wal::{MAGIC, Wal, lock};
 
 /// A file's length and modification time. Reading, linking or renaming the file changes neither.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,40 +48,12 @@ fn read_fingerprints(dir: &DataDir, current_log: u64) -> io::Result<Fingerprints
     Ok(fingerprints)
 }
 
-/// Bytes from the end of a log. The log's length would not show that an older copy has overwritten it, because the next
-/// record is still written at the same offset, after a hole.
-#[derive(Debug, Default)]
-struct LogSample {
-    offset: u64,
-    bytes: Vec<u8>,
-}
-
-impl LogSample {
-    fn read(log: &File) -> io::Result<Self> {
-        let length = log.metadata()?.len();
-        let offset = length.saturating_sub(SAMPLE_BYTES);
-
-        let mut bytes = vec![0; (length - offset) as usize];
-        log.read_exact_at(&mut bytes, offset)?;
-
-        Ok(Self { offset, bytes })
-    }
-
-    fn is_in(&self, log: &File) -> io::Result<bool> {
-        let mut bytes = vec![0; self.bytes.len()];
-
-        match log.read_exact_at(&mut bytes, self.offset) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-            result => result.map(|()| bytes == self.bytes),
-        }
-    }
-}
-
 /// The node's data files, as this process has left them.
 #[derive(Debug, Default)]
 pub(super) struct Inventory {
     fingerprints: Fingerprints,
-    current_log: LogSample,
+    /// The start of the last record that an inspection has verified.
+    last_verified: Option<WalPosition>,
 }
 
 impl Inventory {
@@ -102,16 +71,31 @@ impl Inventory {
         self.fingerprints.remove(&(file.kind, file.number));
     }
 
-    /// Whether the current log still has the bytes that the last call saw.
-    fn is_log_intact(&mut self, path: &Path) -> io::Result<bool> {
-        let log = File::open(path)?;
+    /// Whether the records of the current log are intact from the last one verified up to `end`. The log's length
+    /// would not show that an older copy has overwritten it, because later records follow after a hole.
+    fn is_log_intact(&mut self, path: &Path, end: WalPosition) -> io::Result<bool> {
+        match self.verify_log(path, end) {
+            Ok(()) => Ok(true),
+            Err(LogError::Corrupt(_) | LogError::BadChecksum(_)) => Ok(false),
+            Err(LogError::Io(error)) => Err(at(path)(error)),
+        }
+    }
 
-        // In this order, a change between the two reads is noticed now or by the next call.
-        let next_sample = LogSample::read(&log)?;
-        let is_intact = self.current_log.is_in(&log)?;
+    fn verify_log(&mut self, path: &Path, end: WalPosition) -> Result<(), LogError> {
+        let last_verified = self.last_verified.filter(|position| position.log == end.log);
+        let mut offset = last_verified.map_or(MAGIC.len() as u64, |position| position.bytes);
 
-        self.current_log = next_sample;
-        Ok(is_intact)
+        let mut log = LogReader::open(path)?;
+        log.seek(offset)?;
+
+        while offset < end.bytes {
+            let bytes = log.verify_next()?.ok_or(LogError::Corrupt("the log is too short"))?;
+
+            self.last_verified = Some(WalPosition { log: end.log, bytes: offset });
+            offset += bytes;
+        }
+
+        Ok(())
     }
 }
 
@@ -121,7 +105,7 @@ impl Wal {
         let current_log = self.state().end.log;
         let fingerprints = read_fingerprints(&self.dir, current_log)?;
 
-        *lock(&self.inventory) = Inventory { fingerprints, current_log: LogSample::default() };
+        lock(&self.inventory).fingerprints = fingerprints;
         Ok(())
     }
 
@@ -142,6 +126,7 @@ impl Wal {
         let state = self.state();
         let Some(log) = state.file.clone() else { return Ok(None) };
         let number = state.end.log;
+        let synced = state.synced().filter(|synced| synced.log == number);
         drop(state);
 
         let path = self.dir.numbered_path(FileKind::Log, number);
@@ -155,8 +140,9 @@ impl Wal {
 
         let was_renamed = self.alert.clear_renamed();
         let mut inventory = lock(&self.inventory);
+        let synced = synced.unwrap_or(WalPosition { log: number, bytes: 0 });
 
-        if location == FileLocation::Lost || !inventory.is_log_intact(&path)? {
+        if location == FileLocation::Lost || !inventory.is_log_intact(&path, synced)? {
             let error = io::Error::other(format!("{} was removed or replaced", path.display()));
             self.pause(&mut self.state(), &error);
 

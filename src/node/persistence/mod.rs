@@ -16,6 +16,7 @@ mod freshness;
 mod inspection;
 pub(super) mod last_write;
 mod loaded;
+mod log_reader;
 mod replay;
 mod retained;
 mod ring_file;

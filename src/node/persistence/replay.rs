@@ -4,91 +4,21 @@
 //! `replay`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, BufReader, Read};
-use std::path::Path;
+use std::io;
 use std::time::Duration;
-
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::continuity::{CheckpointStart, Continuity};
 use super::files::{DataFile, FileKind, at, data_files_in, file_prefix};
 use super::freshness::{Freshness, RecoveredState};
+use super::log_reader::{LogError, LogReader, LoggedRecord};
 use super::snapshot::{SnapshotReader, boot_id, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
-use super::wal::{MAGIC, RECORD_HEAD_BYTES, WalHeader, WalRecord};
+use super::wal::{MAGIC, WalHeader, WalRecord};
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Apply, Follower, ReplicatedChange};
 use crate::types::{BootClock, Clock, CollectByInsertion, PartitionId, Time};
 
-/// Hard limit on a record's size. Generous, because a write may exceed its nominal limit.
-const RECORD_BYTES_MAX: usize = 1 << 30;
 const NANOS_PER_MILLI: u64 = 1_000_000;
-
-type LoggedRecord = WalRecord<Vec<ReplicatedChange>>;
-
-/// Why a log cannot be read further.
-enum LogError {
-    /// A failure of the device, which says nothing about the content.
-    Io(io::Error),
-    Corrupt(&'static str),
-    /// One record of this size is corrupt. The next may be readable.
-    BadChecksum(u64),
-}
-
-impl From<io::Error> for LogError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-/// Reads the records of one log.
-struct LogReader(BufReader<File>);
-
-impl LogReader {
-    fn open(path: &Path) -> Result<Self, LogError> {
-        let mut reader = Self(BufReader::new(File::open(path)?));
-        let mut magic = [0; MAGIC.len()];
-        if reader.fill(&mut magic)? && magic != MAGIC {
-            return Err(LogError::Corrupt("not a write-ahead log, or written in a newer format"));
-        }
-
-        Ok(reader)
-    }
-
-    /// The next record and its size in the file. Returns `None` at the end, which includes a record torn by a kill.
-    fn next_record(&mut self) -> Result<Option<(LoggedRecord, u64)>, LogError> {
-        let mut head = [0; RECORD_HEAD_BYTES];
-        if !self.fill(&mut head)? {
-            return Ok(None);
-        }
-
-        let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
-        if length == 0 || length > RECORD_BYTES_MAX {
-            return Err(LogError::Corrupt("invalid record length"));
-        }
-
-        let mut body = Vec::new();
-        if self.0.by_ref().take(length as u64).read_to_end(&mut body)? < length {
-            return Ok(None);
-        }
-
-        if xxh3_64(&body).to_le_bytes() != head[4..] {
-            return Err(LogError::BadChecksum((RECORD_HEAD_BYTES + length) as u64));
-        }
-
-        let record = postcard::from_bytes(&body).map_err(|_| LogError::Corrupt("cannot decode a record"))?;
-        Ok(Some((record, (RECORD_HEAD_BYTES + length) as u64)))
-    }
-
-    /// Fills `buffer`. Returns `false` at the end of the file.
-    fn fill(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
-        match self.0.read_exact(buffer) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-            result => result.map(|()| true),
-        }
-    }
-}
 
 /// The state of a recovery in progress.
 struct Replay<'a> {

@@ -205,6 +205,11 @@ impl WalState {
         (self.flushed_ticket < self.ticket).then_some(self.flushed_ticket + 1)
     }
 
+    /// How far the logs have been written and synced.
+    pub(super) fn synced(&self) -> Option<WalPosition> {
+        self.stamp.synced
+    }
+
     fn queued_bytes(&self) -> usize {
         self.queue.iter().map(|(_, bytes)| bytes.len()).sum()
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::files::{DataFile, FileKind};
+use super::inspection::{inspect, take_inventory};
 use super::retained::RetainedReplicas;
 use super::snapshot::{FileError, SnapshotMeta, SnapshotWriter};
 use super::usage_file;
@@ -80,7 +81,7 @@ pub(in crate::node) async fn write_checkpoints(
         let work = move || {
             let _round = lock(&wal.checkpoint_round);
             if is_inspection_due {
-                wal.inspect();
+                inspect(&wal);
             }
 
             let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
@@ -128,7 +129,7 @@ impl Wal {
         let unsaved = round.checkpoint_new();
 
         let is_logging = self.sync();
-        self.inspect();
+        inspect(self);
 
         let log_path = self.dir.numbered_path(FileKind::Log, self.state().end.log);
 
@@ -198,7 +199,7 @@ impl CheckpointRound<'_> {
             return None;
         }
 
-        self.wal.take_inventory().inspect_err(|error| self.report(error)).ok()?;
+        take_inventory(self.wal).inspect_err(|error| self.report(error)).ok()?;
 
         let Checkpoints { written, failed } = self.checkpoint_each(|_| true);
 

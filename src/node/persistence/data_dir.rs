@@ -14,6 +14,7 @@ use super::archive::{Archive, OpenReplicas};
 use super::continuity::Continuity;
 use super::files::{DataDir, DataFile, FileKind, at, end_of_logs, if_present};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
+use super::inspection::take_inventory;
 use super::loaded::{LoadedFiles, doubtful_incarnations};
 use super::replay::replay;
 use super::retained::RetainedReplicas;
@@ -97,7 +98,7 @@ pub(in crate::node) fn load(
             None => false,
         })?;
 
-        wal.take_inventory()?;
+        take_inventory(&wal)?;
         Some(wal)
     } else {
         // Without a log, the files become stale as soon as the node runs. From now on only the archive has them.

@@ -1,8 +1,8 @@
 //! Notices when another process removes or changes the files that a restart needs, as when an operator empties the data
 //! directory or copies a backup into it. Writes to the open log succeed in any case, so they do not reveal that.
 //!
-//! The replicas are still in memory, so the remedy is a full round of checkpoints. Start at `Wal::inspect`. All
-//! functions block.
+//! The replicas are still in memory, so the remedy is a full round of checkpoints. Start at `inspect`. All functions
+//! block.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -99,73 +99,71 @@ impl Inventory {
     }
 }
 
-impl Wal {
-    /// Accepts the files as they are now. Earlier logs must have been flushed.
-    pub(super) fn take_inventory(&self) -> io::Result<()> {
-        let current_log = self.state().end.log;
-        let fingerprints = read_fingerprints(&self.dir, current_log)?;
+/// Accepts the files as they are now. Earlier logs must have been flushed.
+pub(super) fn take_inventory(wal: &Wal) -> io::Result<()> {
+    let current_log = wal.state().end.log;
+    let fingerprints = read_fingerprints(&wal.dir, current_log)?;
 
-        lock(&self.inventory).fingerprints = fingerprints;
-        Ok(())
+    lock(&wal.inventory).fingerprints = fingerprints;
+    Ok(())
+}
+
+/// Compares the directory with the inventory, and requests a repair if they differ. The caller must hold
+/// `checkpoint_round`, so that this process does not change the files meanwhile.
+pub(super) fn inspect(wal: &Wal) {
+    match find_difference(wal) {
+        Ok(None) => {}
+        Ok(Some(difference)) => request_rewrite(wal, difference),
+
+        // An error does not show that a file has changed, and the next round of checkpoints reports it.
+        Err(error) => tracing::debug!(%error, "cannot inspect the data directory"),
+    }
+}
+
+/// Also pauses the log if it is lost, and keeps the alert about a renamed directory current.
+fn find_difference(wal: &Wal) -> io::Result<Option<&'static str>> {
+    let state = wal.state();
+    let Some(log) = state.file.clone() else { return Ok(None) };
+    let number = state.end.log;
+    let synced = state.synced().filter(|synced| synced.log == number);
+    let synced = synced.unwrap_or(WalPosition { log: number, bytes: 0 });
+    drop(state);
+
+    let path = wal.dir.numbered_path(FileKind::Log, number);
+    let location = wal.dir.locate(&log, &path)?;
+
+    // Logging continues, because the node may be restarted with the new name.
+    if location == FileLocation::MovedWithDirectory {
+        wal.alert.set_renamed(&wal.dir.folder);
+        return Ok(None);
     }
 
-    /// Compares the directory with the inventory, and requests a repair if they differ. The caller must hold
-    /// `checkpoint_round`, so that this process does not change the files meanwhile.
-    pub(super) fn inspect(&self) {
-        match self.find_difference() {
-            Ok(None) => {}
-            Ok(Some(difference)) => self.request_rewrite(difference),
+    let was_renamed = wal.alert.clear_renamed();
+    let mut inventory = lock(&wal.inventory);
 
-            // An error does not show that a file has changed, and the next round of checkpoints reports it.
-            Err(error) => tracing::debug!(%error, "cannot inspect the data directory"),
-        }
+    if location == FileLocation::Lost || !inventory.is_log_intact(&path, synced)? {
+        let error = io::Error::other(format!("{} was removed or replaced", path.display()));
+        wal.pause(&mut wal.state(), &error);
+
+        return Ok(Some("the write-ahead log was removed or replaced"));
     }
 
-    /// Also pauses the log if it is lost, and keeps the alert about a renamed directory current.
-    fn find_difference(&self) -> io::Result<Option<&'static str>> {
-        let state = self.state();
-        let Some(log) = state.file.clone() else { return Ok(None) };
-        let number = state.end.log;
-        let synced = state.synced().filter(|synced| synced.log == number);
-        drop(state);
-
-        let path = self.dir.numbered_path(FileKind::Log, number);
-        let location = self.dir.locate(&log, &path)?;
-
-        // Logging continues, because the node may be restarted with the new name.
-        if location == FileLocation::MovedWithDirectory {
-            self.alert.set_renamed(&self.dir.folder);
-            return Ok(None);
-        }
-
-        let was_renamed = self.alert.clear_renamed();
-        let mut inventory = lock(&self.inventory);
-        let synced = synced.unwrap_or(WalPosition { log: number, bytes: 0 });
-
-        if location == FileLocation::Lost || !inventory.is_log_intact(&path, synced)? {
-            let error = io::Error::other(format!("{} was removed or replaced", path.display()));
-            self.pause(&mut self.state(), &error);
-
-            return Ok(Some("the write-ahead log was removed or replaced"));
-        }
-
-        // No checkpoint could be written while it was away.
-        if was_renamed {
-            return Ok(Some("the directory was renamed back"));
-        }
-
-        let has_changed = read_fingerprints(&self.dir, number)? != inventory.fingerprints;
-        Ok(has_changed.then_some("another process has added, changed or removed files"))
+    // No checkpoint could be written while it was away.
+    if was_renamed {
+        return Ok(Some("the directory was renamed back"));
     }
 
-    fn request_rewrite(&self, reason: &str) {
-        let was_requested = std::mem::replace(&mut self.state().durability.needs_rewrite, true);
-        if was_requested {
-            return;
-        }
+    let has_changed = read_fingerprints(&wal.dir, number)? != inventory.fingerprints;
+    Ok(has_changed.then_some("another process has added, changed or removed files"))
+}
 
-        tracing::warn!(reason, folder = %self.dir.folder.display(), "writing the data directory's files again");
-        self.dir.count_disturbance();
-        self.checkpoint_wanted.notify_one();
+fn request_rewrite(wal: &Wal, reason: &str) {
+    let was_requested = std::mem::replace(&mut wal.state().durability.needs_rewrite, true);
+    if was_requested {
+        return;
     }
+
+    tracing::warn!(reason, folder = %wal.dir.folder.display(), "writing the data directory's files again");
+    wal.dir.count_disturbance();
+    wal.checkpoint_wanted.notify_one();
 }

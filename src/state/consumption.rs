@@ -6,11 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::data::rows::{MarkRow, Row};
-use super::durability::{CommitRule, check_replicas, commit_wait};
-use super::held::MessageTicket;
-use super::operation::InternalOperation;
+use super::partition::durability::{CommitRule, check_replicas, commit_wait};
+use super::partition::held::MessageTicket;
+use super::protocol::operation::InternalOperation;
 use super::service::StateService;
-use super::store::StateStore;
+use super::turns::store::StateStore;
 use crate::consumer::{
     AlreadyFailed, ConsumerError, Handler, HeldUp, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream, PositionStore,
     StreamMessage, StreamOptions, StreamOrigin, StreamPosition,

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::api::handler::RawHandler;
 use super::builder::{NodeFacts, StateSettings};
 use super::consumption::open_stream;
 use super::data::rows::OutgoingMessage;
-use super::handler::RawHandler;
-use super::publisher::MessageSink;
+use super::messages::publisher::MessageSink;
 use crate::consumer::{ConsumerError, StreamOptions, in_memory};
 use crate::node::{Ring, StartError};
 use crate::rpc::Bus;

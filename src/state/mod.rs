@@ -36,85 +36,54 @@
 //! ```
 //!
 //! # Layout
-//! - The API: `builder` starts a node, and `handler` and `turn` are what an application implements and uses.
-//! - Operators: `client` sends the messages in `inspection`. The owner changes a key in `repair`, and reads it in
-//!   `queries`, whose `report` includes the `recent_turns`. `discard` drops the sends that wait for a key.
+//! - `builder` starts a node, and `api` is what an application implements and uses.
+//! - `service` dispatches calls and the requests in `protocol`. `consumption` turns stream messages into calls.
+//! - `data` has a partition's contents and their format, and `partition` the rules for changing them.
+//! - `turns` runs the handler and commits its results. `sends` and `messages` pass on their output, and `jobs` run
+//!   outside turns.
 //! - `watch` follows the replies of reads.
-//! - `backup` serves and requests exports and imports.
-//! - `data` has a partition's contents and their format.
-//! - Turns: `transition` starts and ends them in a `held` partition, `validation` checks their effects, and `commit`
-//!   applies them, all without I/O. The `executor` drives those steps, the `store` replicates the changes, and
-//!   `durability` says when an outcome may be shown. `full_reply` carries a call's headers and status.
-//! - The ring: `service` dispatches calls and each internal `operation`, and `stats` reports on them.
-//! - Output: `publisher` passes messages to the `subjects` that are allowed, through `streams`. `courier` passes sends
-//!   to their targets' partitions, in a `delivery`. Each has a `budget`.
-//! - `jobs` run outside turns. The `scheduler` requests the turns of timers, sends and job results, and `consumption`
-//!   those of stream messages.
-//! - Memory: the `account` divides it, and `room_reports` tell the other nodes. A turn that finds no room for its sends
-//!   waits for `resumption`, and `congestion` explains why.
+//! - `operator` reads and repairs keys, and `backup` serves and requests exports and imports.
 //!
 //! Every turn, also that of a timer, send or message, is a call through the ring. The ring therefore serialises the
 //! turns of a key, and waits for them before a handoff.
 
-mod account;
+mod api;
 mod backup;
-mod budget;
 mod builder;
-mod client;
-mod commit;
-mod congestion;
 mod consumption;
-mod courier;
 mod data;
-mod delivery;
-mod discard;
-mod durability;
-mod executor;
-mod full_reply;
-mod handler;
-mod held;
 #[cfg(feature = "testing")]
 mod in_memory;
-mod inspection;
 mod jobs;
-mod operation;
-mod publisher;
-mod queries;
-mod recent_turns;
-mod repair;
-mod report;
-mod resumption;
-mod room_reports;
-mod scheduler;
+mod messages;
+mod operator;
+mod partition;
+mod protocol;
+mod sends;
 mod service;
-mod stats;
-mod store;
-mod streams;
-mod subjects;
-mod transition;
-mod turn;
-mod validation;
+mod turns;
 mod watch;
 
+pub use api::handler::StateHandler;
+pub use api::turn::Turn;
 #[cfg(all(feature = "cli", feature = "guard-switches"))]
 #[doc(hidden)]
 pub use backup::simulated::SimulatedBackup;
 pub use builder::{Stateful, StatefulConsumer};
-pub use client::StateClient;
 pub use data::replies::request_id;
-pub use handler::StateHandler;
-pub use inspection::{KeyPage, KeyState, KeySummary};
 pub use jobs::api::{JobAttempt, JobError, JobResult, NewJob, PendingJob};
-pub use report::{EventKind, JobReport, JobStage, KeyReport, TurnSummary, WaitingWork};
+pub use operator::client::StateClient;
+pub use protocol::inspection::{KeyPage, KeyState, KeySummary};
+pub use protocol::report::{EventKind, JobReport, JobStage, KeyReport, TurnSummary, WaitingWork};
 #[cfg(feature = "http")]
 pub(crate) use service::storage_of;
-pub use turn::Turn;
 pub use watch::event::ReplyEvent;
 pub use watch::hub::ReplyStream;
 
 #[cfg(feature = "cli")]
 pub(crate) use self::{
-    account::sends_max_bytes,
+    api::handler::{JobLimits, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
+    api::turn::{RequestedSend, TimerUpdate, TurnEffects, Update},
     backup::plan::{FileSummary, ImportPlan},
     backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus},
     builder::{DEDUP_WINDOWS, StateSettings},
@@ -123,13 +92,12 @@ pub(crate) use self::{
     data::job::{DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobSpec, check_job_operation},
     data::rows::{MessageId, OutgoingMessage},
     data::timers::{NAMED_TIMERS_MAX, check_timer_name},
-    full_reply::{FULL_REPLIES, FullReply, with_headers},
-    handler::{JobLimits, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
     jobs::api::{JobCrash, JobErrorKind},
-    operation::InternalOperation,
+    partition::account::sends_max_bytes,
+    protocol::full_reply::{FULL_REPLIES, FullReply, with_headers},
+    protocol::operation::InternalOperation,
     service::{STATE_KIND, StateService},
-    stats::StateStats,
-    turn::{RequestedSend, TimerUpdate, TurnEffects, Update},
+    turns::stats::StateStats,
     watch::event::SharedEvent,
     watch::wire::aligned_delay,
 };

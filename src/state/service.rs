@@ -15,14 +15,16 @@ use tokio::sync::Semaphore;
 use super::backup::{export, import};
 use super::data::due::DueKind;
 use super::data::ids::PORTABLE_IDS;
-use super::durability::{CommitRule, commit_wait, sync_problem};
-use super::executor::TurnExecutor;
-use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
-use super::operation::{InternalOperation, KeyAccess, OutcomeWait};
-use super::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
-use super::stats::{OlderMembers, StateStats};
-use super::transition::{TurnOutcome, UncommittedOutcome};
-use super::{delivery, queries, watch};
+use super::messages::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
+use super::operator::queries;
+use super::partition::durability::{CommitRule, commit_wait, sync_problem};
+use super::protocol::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
+use super::protocol::operation::{InternalOperation, KeyAccess, OutcomeWait};
+use super::sends::delivery;
+use super::turns::executor::TurnExecutor;
+use super::turns::stats::{OlderMembers, StateStats};
+use super::turns::transition::{TurnOutcome, UncommittedOutcome};
+use super::watch;
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
@@ -357,10 +359,10 @@ mod tests {
 
     use super::*;
     use crate::service::{Gate, Validity};
+    use crate::state::api::handler::{StateHandler, TypedHandler};
+    use crate::state::api::turn::Turn;
     use crate::state::builder::{NodeFacts, StateSettings};
     use crate::state::data::rows::{self, Row, TimerRow};
-    use crate::state::handler::{StateHandler, TypedHandler};
-    use crate::state::turn::Turn;
     use crate::types::{
         Epoch, FencingToken, Generation, Incarnation, ManualClock, PartitionCount, RandomSource, RingName,
     };

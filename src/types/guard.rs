@@ -343,15 +343,15 @@ guards! {
     ///
     /// Without it: an acknowledged call is lost with its owner.
     ReplyAfterCommit = "reply-after-commit",
-    /// A repeated request ID gets the recorded outcome (`state::executor`).
+    /// A repeated request ID gets the recorded outcome (`state::turns::executor`).
     ///
     /// Without it: a retried call takes effect twice.
     ReplayReplies = "replay-replies",
-    /// A turn's messages are published only once it has committed (`state::publisher`).
+    /// A turn's messages are published only once it has committed (`state::messages::publisher`).
     ///
     /// Without it: a stream has a message of a turn that was lost.
     PublishAfterCommit = "publish-after-commit",
-    /// A timer's time is checked again when its turn starts (`state::executor`).
+    /// A timer's time is checked again when its turn starts (`state::turns::executor`).
     ///
     /// Without it: a timer that replaced a due one fires early.
     TimerRecheck = "timer-recheck",
@@ -379,23 +379,23 @@ guards! {
     ///
     /// Without it: a stream acknowledges a letter and discards it, or discards an earlier one.
     LetterHeld = "letter-held",
-    /// A restored ring gives the turns that it repeats their former IDs (`state::executor`).
+    /// A restored ring gives the turns that it repeats their former IDs (`state::turns::executor`).
     ///
     /// Without it: the messages of those turns are stored, and take effect, twice.
     PortableIds = "portable-ids",
-    /// A partition delivers its sends to another in order (`state::courier`).
+    /// A partition delivers its sends to another in order (`state::sends::courier`).
     ///
     /// Without it: the target's mark passes a send that it never received.
     SendsInOrder = "sends-in-order",
-    /// A send is delivered only once its turn is replicated and synced (`state::courier`).
+    /// A send is delivered only once its turn is replicated and synced (`state::sends::courier`).
     ///
     /// Without it: a send takes effect although its turn was lost.
     SendAfterSync = "send-after-sync",
-    /// A partition accepts only the sends above its mark for their source (`state::delivery`).
+    /// A partition accepts only the sends above its mark for their source (`state::sends::delivery`).
     ///
     /// Without it: a repeated delivery takes effect twice.
     SendMarks = "send-marks",
-    /// A delivery or its repeat is acknowledged only once it is replicated and synced (`state::delivery`).
+    /// A delivery or its repeat is acknowledged only once it is replicated and synced (`state::sends::delivery`).
     ///
     /// Without it: the source deletes a send that the target then loses.
     AckAfterSync = "ack-after-sync",
@@ -420,7 +420,7 @@ guards! {
     ///
     /// Without it: one full disk stops all sends.
     FailingLogLeaves = "failing-log-leaves",
-    /// A partition that an export holds accepts no sends (`state::delivery`).
+    /// A partition that an export holds accepts no sends (`state::sends::delivery`).
     ///
     /// Without it: a busy ring cannot be exported.
     ExportHolds = "export-holds",

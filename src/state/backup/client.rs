@@ -13,12 +13,12 @@ use super::plan::ImportPlan;
 use super::records::{ImportRequest, RecordDetails};
 use crate::rpc::{CallError, Caller, OneCall, Resend};
 use crate::service::ServiceError;
-use crate::state::client::StateClient;
 use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::SourcePosition;
 use crate::state::data::sends::SendMarks;
-use crate::state::inspection::{decode, decode_extended, decode_second_extension, encode};
-use crate::state::operation::InternalOperation;
+use crate::state::operator::client::StateClient;
+use crate::state::protocol::inspection::{decode, decode_extended, decode_second_extension, encode};
+use crate::state::protocol::operation::InternalOperation;
 use crate::types::{ErrorCode, KeyHash, PartitionCount, PartitionId};
 
 /// A request has this many positions and lanes at most, unless one position has more lanes.

@@ -12,12 +12,12 @@ use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::LanePosition;
 use crate::state::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage};
 use crate::state::data::sends::SendMarks;
-use crate::state::executor::TurnExecutor;
-use crate::state::held::HeldPartition;
-use crate::state::inspection::{decode, decode_extended, decode_second_extension, encode};
-use crate::state::store::StateStore;
-use crate::state::subjects::message_id;
-use crate::state::transition::{OwnerResult, UncommittedOutcome};
+use crate::state::partition::held::HeldPartition;
+use crate::state::protocol::inspection::{decode, decode_extended, decode_second_extension, encode};
+use crate::state::turns::executor::TurnExecutor;
+use crate::state::turns::store::StateStore;
+use crate::state::turns::subjects::message_id;
+use crate::state::turns::transition::{OwnerResult, UncommittedOutcome};
 use crate::types::{Epoch, RequestId, Version};
 
 const HOLD_MAX: Duration = Duration::from_secs(60);

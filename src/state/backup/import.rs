@@ -12,11 +12,11 @@ use crate::state::data::partition::PartitionState;
 use crate::state::data::replies::CallIdentity;
 use crate::state::data::rows::{MessageId, Row};
 use crate::state::data::sends::SendRow;
-use crate::state::durability;
-use crate::state::executor::TurnExecutor;
-use crate::state::inspection::{decode, decode_extended, encode};
-use crate::state::transition::{OwnerResult, TurnCommand, TurnOutcome, TurnStart, UncommittedOutcome};
-use crate::state::validation::parse_key;
+use crate::state::partition::durability;
+use crate::state::protocol::inspection::{decode, decode_extended, encode};
+use crate::state::turns::executor::TurnExecutor;
+use crate::state::turns::transition::{OwnerResult, TurnCommand, TurnOutcome, TurnStart, UncommittedOutcome};
+use crate::state::turns::validation::parse_key;
 use crate::types::guard::{self, Guard};
 
 /// The fingerprint of every file without sends, jobs and stream positions. Any other file may follow it.

@@ -7,7 +7,7 @@ use super::import::{ImportId, PLAIN_FILE};
 use crate::consumer::StreamOrigin;
 use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::SourcePosition;
-use crate::state::inspection::encode;
+use crate::state::protocol::inspection::encode;
 use crate::types::PartitionId;
 
 /// Describes the selected records of a file.

@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use super::import::has_imported;
 use crate::service::{Grant, Request, ServiceError};
-use crate::state::commit::check_size;
+use crate::state::api::handler::TurnOutput;
+use crate::state::api::turn::{TimerUpdate, TurnEffects, Update};
 use crate::state::data::frozen::{JobItem, KeyItem, SendItem};
 use crate::state::data::job::{JobStatus, KeyJob};
 use crate::state::data::rows::{MESSAGE_ID_HEADER, OutgoingMessage, Row};
 use crate::state::data::sends::{KeySend, SendRow};
 use crate::state::data::timers::TIMER_DELAY_MAX;
-use crate::state::durability;
-use crate::state::executor::TurnExecutor;
-use crate::state::handler::TurnOutput;
-use crate::state::inspection::{decode_extended, encode};
-use crate::state::subjects::{check_message_id, parse_message_id};
-use crate::state::transition::{OpenTurn, OwnerResult, UncommittedOutcome};
-use crate::state::turn::{TimerUpdate, TurnEffects, Update};
-use crate::state::validation::parse_key;
+use crate::state::partition::commit::check_size;
+use crate::state::partition::durability;
+use crate::state::protocol::inspection::{decode_extended, encode};
+use crate::state::turns::executor::TurnExecutor;
+use crate::state::turns::subjects::{check_message_id, parse_message_id};
+use crate::state::turns::transition::{OpenTurn, OwnerResult, UncommittedOutcome};
+use crate::state::turns::validation::parse_key;
 use crate::types::{ErrorCode, RequestId};
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use super::send_limits::SendDemand;
 use super::sends::{KeySend, SendRow};
 use super::timers::{KeyTimers, NAMED_TIMERS_MAX, Timer};
 use crate::service::ServiceError;
-use crate::state::turn::{TimerUpdate, TurnEffects, Update};
+use crate::state::api::turn::{TimerUpdate, TurnEffects, Update};
 use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, PartitionId, Time, Version};
 

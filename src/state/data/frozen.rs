@@ -17,7 +17,7 @@ use super::rows::{MessageId, OutgoingMessage, PendingMessage};
 use super::sends::KeySend;
 use crate::consumer::StreamPosition;
 use crate::service::Grant;
-use crate::state::turn::TimerUpdate;
+use crate::state::api::turn::TimerUpdate;
 use crate::types::{RequestId, Time, Version};
 
 /// A key's state and timers, or one of its unpublished messages, waiting sends or jobs.

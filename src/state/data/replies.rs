@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::rows::{Outcome, ReplyRow, age_ms, remaining_ms};
 use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{CallerHeaders, Form, Request, ServiceError};
-use crate::state::full_reply::FullReply;
+use crate::state::protocol::full_reply::FullReply;
 use crate::types::{DedupInfo, ErrorCode, InvalidRequestId, RequestId, Time};
 
 const GENERATED_RETENTION: Duration = Duration::from_secs(60);

@@ -20,8 +20,8 @@ use crate::service::Grant;
 use crate::state::data::job::{JobRow, JobStatus};
 use crate::state::data::job_table::StartedJob;
 use crate::state::data::rows::Row;
-use crate::state::durability::{self, CommitRule};
-use crate::state::executor::TurnExecutor;
+use crate::state::partition::durability::{self, CommitRule};
+use crate::state::turns::executor::TurnExecutor;
 use crate::types::guard::{self, Guard};
 use crate::types::{Throttle, Version};
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use crate::health::JobCounts;
 use crate::rpc::Rejection;
+use crate::state::api::handler::JobLimits;
 use crate::state::data::due::{Stall, StallRank};
 use crate::state::data::job_table::{JobPhase, StoredJob};
 use crate::state::data::partition::{PartitionState, QuotaUsage};
 use crate::state::data::rows::age_ms;
-use crate::state::durability::{self, CommitRule};
-use crate::state::handler::JobLimits;
-use crate::state::held::HeldPartition;
-use crate::state::report::{JobReport, JobStage};
+use crate::state::partition::durability::{self, CommitRule};
+use crate::state::partition::held::HeldPartition;
+use crate::state::protocol::report::{JobReport, JobStage};
 use crate::types::Time;
 
 /// A shorter wait is ordinary during a deploy or a failover.

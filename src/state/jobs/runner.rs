@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::attempt::AttemptTask;
 use super::overview::{find_obstacle, usage_with_progress};
 use crate::node::Ring;
-use crate::state::handler::JobLimits;
+use crate::state::api::handler::JobLimits;
 use crate::state::service::StateService;
 use crate::types::{PartitionId, Throttle, Time};
 

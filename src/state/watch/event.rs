@@ -7,7 +7,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::service::ServiceError;
-use crate::state::full_reply::FullReply;
+use crate::state::protocol::full_reply::FullReply;
 
 /// An item of a [`ReplyStream`](crate::state::ReplyStream). Each replaces the one before it.
 #[derive(Debug, Clone, PartialEq, Eq)]

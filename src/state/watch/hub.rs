@@ -17,8 +17,8 @@ use super::watchers::{Mailbox, WatcherId};
 use super::wire::WatchedRead;
 use crate::rpc::Caller;
 use crate::service::ServiceError;
-use crate::state::inspection;
-use crate::state::validation::parse_key;
+use crate::state::protocol::inspection;
+use crate::state::turns::validation::parse_key;
 use crate::types::{ErrorCode, run_catching_panic, spawn_boxed};
 
 /// A watch keeps its body in memory, and sends it with every read.

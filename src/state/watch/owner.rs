@@ -10,14 +10,14 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead, aligned_delay};
 use crate::service::{Grant, Preparation, Request, ServiceError};
+use crate::state::api::handler::RawHandler;
 use crate::state::data::partition::PartitionState;
-use crate::state::executor::TurnExecutor;
-use crate::state::full_reply::CallerDetails;
-use crate::state::handler::RawHandler;
-use crate::state::inspection;
-use crate::state::store::StateStore;
-use crate::state::transition::{OwnerResult, TurnCommand, UncommittedOutcome, is_rejection};
-use crate::state::validation::parse_key;
+use crate::state::protocol::full_reply::CallerDetails;
+use crate::state::protocol::inspection;
+use crate::state::turns::executor::TurnExecutor;
+use crate::state::turns::store::StateStore;
+use crate::state::turns::transition::{OwnerResult, TurnCommand, UncommittedOutcome, is_rejection};
+use crate::state::turns::validation::parse_key;
 use crate::types::{AdmissionBudget, ErrorCode};
 
 /// Four times what a wait counts against the admission budget, which leaves most of that to calls.

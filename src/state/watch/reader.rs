@@ -20,8 +20,8 @@ use super::watchers::{KeyWatchers, StartedRead};
 use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome};
 use crate::rpc::{CallError, CallOptions, Caller, Resend, RouterRef};
 use crate::service::ServiceError;
-use crate::state::inspection;
-use crate::state::operation::InternalOperation;
+use crate::state::protocol::inspection;
+use crate::state::protocol::operation::InternalOperation;
 use crate::types::{BootClock, Clock, ErrorCode, Time};
 
 /// After a move, thousands of keys need a read at once. Calls must not have to queue behind all of those.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::service::ReplicatedChange;
+use crate::state::api::turn::{TimerUpdate, TurnEffects, Update};
 use crate::state::data::change::{FinishedTurn, PlannedChange};
 use crate::state::data::due::AttemptQueue;
 use crate::state::data::job::{JobRow, JobStatus, KeyJob};
@@ -15,7 +16,6 @@ use crate::state::data::partition::PartitionState;
 use crate::state::data::rows::{self, MessageId, OutgoingMessage, ReplyRow, Row};
 use crate::state::data::sends::{KeySend, SendRow};
 use crate::state::data::snapshot::SnapshotCursor;
-use crate::state::turn::{TimerUpdate, TurnEffects, Update};
 use crate::types::{Epoch, PartitionId, RandomSource, RequestId, Time, Version};
 
 const GENERATED_MAX_BYTES: u64 = u64::MAX;

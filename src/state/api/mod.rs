@@ -1,0 +1,4 @@
+//! What an application implements and uses: a `handler` decides each `turn`.
+
+pub(super) mod handler;
+pub(super) mod turn;

@@ -104,4 +104,13 @@ mod rce2247e {
     mod paths;
 }
 
+/// Release 0.7. Its example programs are those of earlier releases, and so are its golden lines, except those of jobs.
+#[rustfmt::skip]
+#[allow(warnings)]
+#[path = "05c5d68"]
+mod r05c5d68 {
+    mod doc_examples;
+    mod paths;
+}
+
 mod formats;

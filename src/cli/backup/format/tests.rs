@@ -16,6 +16,7 @@ const CACHE_GOLDEN: &str = include_str!("../../../../tests/vectors/export-1-cach
 const STATE_GOLDEN: &str = include_str!("../../../../tests/vectors/export-1-state.jsonl");
 const CACHE_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/export-1-cache.jsonl");
 const STATE_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/export-1-state.jsonl");
+const JOBS_OF_0_7: &str = include_str!("../../../../tests/released/05c5d68/formats/export-1-jobs.jsonl");
 
 fn now() -> SystemTime {
     humantime::parse_rfc3339("2030-01-31T12:00:00Z").unwrap()
@@ -107,6 +108,14 @@ fn the_exports_of_0_4_are_read_without_loss() {
 
     assert_eq!(String::from_utf8(cache_file(&entries)).unwrap(), CACHE_OF_0_4);
     assert_eq!(rewritten_state(STATE_OF_0_4), STATE_OF_0_4);
+}
+
+/// The release's program wrote the file, so its header has another time than a rewritten one.
+#[test]
+fn the_jobs_in_an_export_of_0_7_are_read_without_loss() {
+    let rewritten = rewritten_state(JOBS_OF_0_7);
+
+    assert_eq!(Vec::from_iter(rewritten.lines().skip(1)), Vec::from_iter(JOBS_OF_0_7.lines().skip(1)));
 }
 
 #[test]

@@ -20,6 +20,7 @@ use crate::types::{DedupInfo, Epoch, PartitionId, RequestId, Time, Version};
 const GOLDEN: &str = include_str!("../../../../tests/vectors/formats/state.txt");
 const GOLDEN_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/state.txt");
 const GOLDEN_OF_0_6: &str = include_str!("../../../../tests/released/ce2247e/formats/state.txt");
+const GOLDEN_OF_0_7: &str = include_str!("../../../../tests/released/05c5d68/formats/state.txt");
 
 /// The name and bytes of each line of one kind.
 fn golden_lines(file: &'static str, kind: &str) -> Vec<(&'static str, Vec<u8>)> {
@@ -126,6 +127,11 @@ fn the_rows_of_0_4_keep_their_meaning() {
 #[test]
 fn the_rows_of_0_6_keep_their_meaning() {
     assert_rows_keep_their_meaning(GOLDEN_OF_0_6);
+}
+
+#[test]
+fn the_rows_of_0_7_keep_their_meaning() {
+    assert_rows_keep_their_meaning(GOLDEN_OF_0_7);
 }
 
 fn assert_rows_keep_their_meaning(file: &'static str) {

@@ -14,6 +14,7 @@ pub enum Release {
     V0_4,
     V0_5,
     V0_6,
+    V0_7,
 }
 
 impl Release {
@@ -26,6 +27,7 @@ impl Release {
             Self::V0_4 => "previous/nats-ring-b0e0416",
             Self::V0_5 => "previous/nats-ring-6eb1994",
             Self::V0_6 => "previous/nats-ring-ce2247e",
+            Self::V0_7 => "previous/nats-ring-05c5d68",
         };
 
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);

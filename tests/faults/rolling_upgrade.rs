@@ -99,6 +99,11 @@ tests_from!(
     Release::V0_6,
     [either_version_imports_the_others_export, either_version_recovers_from_the_others_write_ahead_log]
 );
+tests_from!(
+    from_0_7,
+    Release::V0_7,
+    [either_version_imports_the_others_export, either_version_recovers_from_the_others_write_ahead_log]
+);
 
 const STORE: &str = "[store]\nurl = 'sqlite:notes.db'\nprefix = 'note:'\ntable = 'notes'\nkey = 'id'\nvalue = 'body'\n\
                      mode = 'write-through'";

@@ -195,6 +195,13 @@ mod upgrade {
         }
     }
 
+    mod from_0_7 {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
+            super::replace_a_node_and_roll_back(super::Release::V0_7).await;
+        }
+    }
+
     async fn replace_a_node_and_roll_back(release: Release) {
         let previous = release.program();
         let mut cluster = NatsCluster::start();

@@ -85,8 +85,8 @@ fn each_test_is_in_a_tier_that_builds_its_program() {
         ("processes::workers::any_stream::a_test::oldest", Tier::Checks),
         ("faults::crash::a_test", Tier::Checks),
         ("faults::slow_links::a_test", Tier::ReleaseCheck),
-        ("faults::rolling_upgrade::from_0_6::a_test", Tier::Checks),
-        ("faults::rolling_upgrade::from_0_5::a_test", Tier::ReleaseCheck),
+        ("faults::rolling_upgrade::from_0_7::a_test", Tier::Checks),
+        ("faults::rolling_upgrade::from_0_6::a_test", Tier::ReleaseCheck),
         ("processes::stateful_members::from_0_3::a_test", Tier::ReleaseCheck),
     ] {
         assert_eq!(Tier::of(name), tier, "{name}");

@@ -129,7 +129,7 @@ const OLDEST_SERVER: &str = "::oldest";
 /// The programs with tests that start an earlier release. Each such test is in a module like `from_0_3`.
 const UPGRADE_PROGRAMS: &[&str] = &["faults", "processes"];
 const ANY_RELEASE: &str = "::from_0_";
-const PREVIOUS_RELEASE: &str = "::from_0_6::";
+const PREVIOUS_RELEASE: &str = "::from_0_7::";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tier {

@@ -73,6 +73,16 @@ tests_from!(
         a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order,
     ]
 );
+tests_from!(
+    from_0_7,
+    V0_7,
+    [
+        either_version_resumes_the_others_progress_in_a_prepared_stream,
+        calls_and_state_pass_between_the_versions,
+        either_version_resumes_the_progress_of_the_others_relay,
+        a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order,
+    ]
+);
 
 /// Drains a node, starts `command` in its place, and waits until both nodes serve.
 async fn replace(nodes: &mut [NodeProcess; 2], index: usize, command: Command) {

@@ -40,6 +40,15 @@ tests_from!(
         skipped_messages_stay_skipped_after_a_rollback,
     ]
 );
+tests_from!(
+    from_0_7,
+    V0_7,
+    [
+        either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared,
+        either_version_resumes_the_far_apart_blocked_messages_of_a_relay,
+        skipped_messages_stay_skipped_after_a_rollback,
+    ]
+);
 
 async fn start(billing: &WorkerRing, program: &Path, worker: &FakeWorker) -> NodeProcess {
     let arguments = format!("sidecar --node w1 --worker {} --consume ORDERS --partitions 2 --lease 30s", worker.url);

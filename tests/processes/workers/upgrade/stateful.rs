@@ -25,6 +25,7 @@ use crate::common::node::NodeProcess;
 use crate::common::release::Release;
 use crate::workers::fixture::{LIMIT, WorkerRing, drain, get, settled, until};
 
+mod jobs;
 mod sends;
 
 const CONSUME: &str = "--consume ORDERS --message-key token:2";
@@ -69,6 +70,18 @@ tests_from!(
         a_rolling_upgrade_and_rollback_keeps_exact_totals,
     ]
 );
+tests_from!(
+    from_0_7,
+    V0_7,
+    [
+        the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run,
+        this_version_recovers_from_the_releases_snapshots_and_log,
+        the_release_recovers_from_this_versions_snapshots_and_log,
+        this_version_imports_the_releases_export,
+        the_release_imports_this_versions_export,
+        a_rolling_upgrade_and_rollback_keeps_exact_totals,
+    ]
+);
 
 /// Returns a worker's response to a request, or `None` for a failure.
 type Handler = fn(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value>;
@@ -95,7 +108,8 @@ fn respond(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value> {
 }
 
 /// A server with the stream `ORDERS`, and one worker for all sidecars. Timers, sends and published messages stay
-/// pending until `accept_pending` is called. The worker never responds to the operation `hang`.
+/// pending until `accept_pending` is called, and so do the jobs of the operation `slow`. The worker never responds to
+/// the operation `hang`, and fails each job of `postponed` with a `Retry-After` of an hour.
 struct StatefulFixture {
     billing: WorkerRing,
     worker_url: String,
@@ -119,6 +133,11 @@ impl StatefulFixture {
         let shared = accepts_pending.clone();
         let serve = move |uri: Uri, body: String| async move {
             tokio::time::sleep(TURN_TIME).await;
+
+            while uri.path() == "/job/slow" && !shared.load(Ordering::SeqCst) {
+                tokio::time::sleep(TURN_TIME).await;
+            }
+
             let turn: Value = serde_json::from_str(&body).unwrap_or_default();
 
             match handler(uri.path(), &turn, shared.load(Ordering::SeqCst)) {
@@ -127,7 +146,12 @@ impl StatefulFixture {
             }
         };
 
-        let router = axum::Router::new().route("/call/hang", post(std::future::pending::<()>)).fallback(serve);
+        let postpone = async || (StatusCode::TOO_MANY_REQUESTS, [("Retry-After", "3600")]);
+        let router = axum::Router::new()
+            .route("/call/hang", post(std::future::pending::<()>))
+            .route("/job/postponed", post(postpone))
+            .fallback(serve);
+
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let worker_url = format!("http://{}", listener.local_addr().unwrap());
         let worker = tokio::spawn(async { axum::serve(listener, router).await.unwrap() });

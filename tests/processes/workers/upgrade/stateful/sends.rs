@@ -35,6 +35,15 @@ tests_from!(
         a_discard_at_the_releases_node_spares_the_sends_from_a_key,
     ]
 );
+tests_from!(
+    from_0_7,
+    V0_7,
+    [
+        each_send_and_timer_in_the_releases_data_directory_takes_effect_once,
+        each_send_and_timer_in_the_releases_export_takes_effect_once,
+        a_rolling_upgrade_and_rollback_loses_and_repeats_no_send_or_timer,
+    ]
+);
 
 /// `fill` creates a backlog, whose sends and timers fail until `accepts_pending`. Those of `pay` succeed at once.
 fn respond(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value> {
@@ -132,20 +141,24 @@ async fn wait_until_handled(node: &NodeProcess, key: &str) {
     .await;
 }
 
-/// Sends that wait at both of their ends, and the sender's named timers: two overdue ones and a distant one.
+/// Sends that wait at either of their ends, and the sender's named timers: two overdue ones and a distant one.
 struct Backlog {
     sender: String,
     target: String,
 }
 
 impl Backlog {
-    /// Congests the partition and the next one, so that their other keys cannot send.
-    async fn create(fixture: &StatefulFixture, node: &NodeProcess, partition: u16) -> Self {
+    /// With a node of 0.6, this congests the partition and the next one, so that their other keys cannot send. Later
+    /// releases take all sends into the target's inbox.
+    async fn create(fixture: &StatefulFixture, node: &NodeProcess, release: Release, partition: u16) -> Self {
         let backlog = Self { sender: key_in(node, partition).await, target: key_in(node, partition + 1).await };
 
         fixture.call("fill", json!({ "key": backlog.sender, "to": backlog.target }), "fill").await;
         backlog.assert_waiting(node).await;
-        assert!(waiting_count(&report(node, &backlog.sender).await, "outgoing") > 0, "the inbox is not full");
+
+        if release == Release::V0_6 {
+            assert!(waiting_count(&report(node, &backlog.sender).await, "outgoing") > 0, "the inbox is not full");
+        }
 
         backlog
     }
@@ -188,14 +201,14 @@ async fn each_send_and_timer_in_the_releases_data_directory_takes_effect_once(re
     // A node takes a snapshot at once only after a full sync, so the first backlog comes from another node.
     let first = NodeProcess::spawn_command("w0", fixture.command(&old, "w0", &in_memory));
     settled(&[&first]).await;
-    let in_snapshot = Backlog::create(&fixture, &first, 0).await;
+    let in_snapshot = Backlog::create(&fixture, &first, release, 0).await;
 
     let node = NodeProcess::spawn_command("w1", fixture.command(&old, "w1", &on_disk));
     settled(&[&first, &node]).await;
     until("all partitions have a snapshot", || count_snapshots(&data_dir) == 4).await;
     drain(&first).await;
 
-    let in_log = Backlog::create(&fixture, &node, 2).await;
+    let in_log = Backlog::create(&fixture, &node, release, 2).await;
     node.kill9();
 
     let node = fixture.start(Path::new(PROGRAM), &on_disk).await;
@@ -217,12 +230,14 @@ async fn each_send_and_timer_in_the_releases_export_takes_effect_once(release: R
     let file = fixture.path("state.jsonl");
 
     let node = fixture.start(&old, &format!("{QUOTA} --partitions 2 --lease 30s")).await;
-    let backlog = Backlog::create(&fixture, &node, 0).await;
+    let backlog = Backlog::create(&fixture, &node, release, 0).await;
     fixture.run(&old, &format!("export {file}")).await;
     node.kill9();
 
     let exported = std::fs::read_to_string(&file).unwrap();
-    for field in [r#""send":{"to":"#, r#""send":{"from":"#, r#""timers":"#] {
+    let outgoing = (release == Release::V0_6).then_some(r#""send":{"to":"#);
+
+    for field in [r#""send":{"from":"#, r#""timers":"#].into_iter().chain(outgoing) {
         assert!(exported.contains(field), "the export lacks {field}");
     }
 
@@ -237,7 +252,7 @@ async fn each_send_and_timer_in_the_releases_export_takes_effect_once(release: R
 async fn a_discard_at_the_releases_node_spares_the_sends_from_a_key(release: Release) {
     let fixture = StatefulFixture::with_handler(respond).await;
     let node = fixture.start(&release.program(), &format!("{QUOTA} --partitions 2 --lease 30s")).await;
-    let backlog = Backlog::create(&fixture, &node, 0).await;
+    let backlog = Backlog::create(&fixture, &node, release, 0).await;
     shows(&node, &format!("/v1/state/{}", backlog.sender), "no room for more sends").await;
 
     let refusal = fixture.billing.run(&format!("state skip {} --all-sends", backlog.sender), 13).await;
@@ -287,7 +302,7 @@ async fn a_rolling_upgrade_and_rollback_loses_and_repeats_no_send_or_timer(relea
 
     let mut nodes = NODES.map(|name| NodeProcess::spawn_command(name, fixture.command(&old, name, &flags)));
     settled(&[&nodes[0], &nodes[1]]).await;
-    let backlog = Backlog::create(&fixture, &nodes[0], 0).await;
+    let backlog = Backlog::create(&fixture, &nodes[0], release, 0).await;
 
     // A node owns only three partitions, so these keys send in both directions between the nodes.
     let payers = join_all((2..6).map(|partition| key_in(&nodes[0], partition))).await;

@@ -152,8 +152,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The node moved aside files that it could not use"
-          description: "If data is missing, follow the advice of nats-ring alerts; then delete the directory"
+          summary: "The node moved aside files that it could not use, or found files of another node name"
+          description: "If data is missing, follow the advice of nats-ring alerts; then delete the files that the alert names"
       - alert: NatsRingTokensInvalid
         expr: "nats_ring_alert_active{alert=\"tokens-invalid\"} == 1"
         for: 1m

@@ -80,7 +80,7 @@ alert_kinds! {
         CrashLoop = "crash-loop",
         /// The nodes have different lease durations. The coordinator raises this alert.
         LeasesDiffer = "leases-differ",
-        /// A node could not use files in its data directory, and has moved them aside.
+        /// A node could not use files in its data directory: it has moved them aside, or they have another node name.
         UnusedFiles = "unused-files",
         /// A node cannot write its events to the journal.
         JournalFailing = "journal-failing",
@@ -168,9 +168,11 @@ impl AlertKind {
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
             Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
             Self::UnusedFiles => {
-                "if a cache lacks entries, run 'nats-ring restore DIR'; if workers' state is missing, stop all \
-                 nodes, replace each node's files with its unused ones, and delete the ring's bucket; delete DIR once \
-                 nothing is missing"
+                "for a directory DIR of unused files: if a cache lacks entries, run 'nats-ring restore DIR'; if \
+                 workers' state is missing, stop all nodes, replace each node's files with its unused ones, and delete \
+                 the ring's bucket; delete DIR once nothing is missing. For the files of another --node: to return to \
+                 their data, stop all nodes, delete the ring's bucket, and start the nodes under their former names; \
+                 otherwise delete those files"
             }
             Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
             Self::LeasesDiffer => "restart nodes until all have the same --lease",

@@ -100,7 +100,7 @@ pub(crate) struct RingSignals {
     pub(crate) lease_difference: Option<String>,
     /// Names a sidecar whose settings differ from this one's.
     pub(crate) settings_difference: Option<String>,
-    /// Where the files are that the node moved aside.
+    /// Where the files are that the node moved aside, or that an earlier ring has left under another node name.
     pub(crate) unused_files: Option<String>,
     /// The reason that the last write to the journal failed.
     pub(crate) journal_error: Option<String>,

@@ -22,7 +22,7 @@ use crate::node::membership::{AgreedMeta, IncarnationView};
 use crate::node::persistence::data_dir::{self, Loaded};
 use crate::node::persistence::{
     DataDir, DataDirOptions, LoadedFiles, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal,
-    last_write, report_unused,
+    find_orphans, last_write, report_unused,
 };
 use crate::ring::{Machine, MetadataBackup, PreviousMembership};
 use crate::types::{NodeId, PartitionId};
@@ -31,6 +31,8 @@ use crate::types::{NodeId, PartitionId};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between checks whether an operator has removed the files that were moved aside.
 const UNUSED_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between searches for the files of another node name. Nodes that start together have locked theirs by then.
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the lock if this node's name has a live lease. A killed process takes a moment to exit.
 const LOCK_WAIT_WHILE_LIVE: Duration = Duration::from_secs(5);
 /// How long to wait for the lock otherwise. A process saves its replicas after it has given up its lease.
@@ -235,11 +237,12 @@ impl NodePersistence {
         };
 
         // Separate futures, so that renewals are recorded while the others wait for the disk.
-        let (outcome, (), (), ()) = tokio::join!(
+        let (outcome, ..) = tokio::join!(
             incarnation,
             self.record_renewals(&poller),
             self.update_ring_file(dir, agreed, &poller),
             self.follow_loaded_files(dir, &poller),
+            self.follow_orphans(dir, agreed.shape.nonce, &poller),
         );
 
         outcome
@@ -326,6 +329,28 @@ impl NodePersistence {
             let alert = self.alert.clone();
             poller.finish(self.parts.process.run_blocking(move || report_unused(&dir, &alert))).await;
         }
+    }
+
+    /// Reports the files that an earlier ring has left under other node names, for as long as there are any.
+    async fn follow_orphans(&self, dir: &Arc<DataDir>, ring_id: Uuid, poller: &MachinePoller) -> Option<()> {
+        let search = || {
+            let dir = Arc::clone(dir);
+            poller.finish(self.blocking(move |parts| find_orphans(&dir, &parts.ring, ring_id)))
+        };
+
+        // The first result is not reported, because the files' node may be about to start.
+        let mut is_clear = matches!(search().await?, Ok(None));
+        while !is_clear {
+            poller.sleep(ORPHAN_CHECK_INTERVAL).await?;
+
+            if let Ok(orphans) = search().await? {
+                is_clear = orphans.is_none();
+                self.alert.set_orphans(orphans.map(|orphans| orphans.to_string()));
+            }
+        }
+
+        self.alert.set_orphans(None);
+        Some(())
     }
 
     /// Moves the files found at startup aside, unless the ring has already used or superseded all their replicas.

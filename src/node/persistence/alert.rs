@@ -14,6 +14,8 @@ struct Conditions {
     renamed_from: Option<PathBuf>,
     /// The directories of files that were moved aside, oldest first.
     unused: Vec<PathBuf>,
+    /// Describes the files that an earlier ring has left under other node names.
+    orphans: Option<String>,
     /// A fault that a test has injected.
     #[cfg(feature = "testing")]
     is_disk_full: bool,
@@ -62,8 +64,15 @@ impl PersistenceAlert {
         self.conditions().write_error = None;
     }
 
-    /// Describes the files that were moved aside, if there are any.
+    /// Describes the files that were moved aside or left under another node name, if there are any.
     pub(in crate::node) fn unused_files(&self) -> Option<String> {
+        let moved_aside = self.files_moved_aside();
+        let orphans = self.conditions().orphans.clone();
+
+        [moved_aside, orphans].into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
+    }
+
+    fn files_moved_aside(&self) -> Option<String> {
         let conditions = self.conditions();
         let (newest, older) = conditions.unused.split_last()?;
 
@@ -78,6 +87,10 @@ impl PersistenceAlert {
 
     pub(super) fn set_unused(&self, folders: Vec<PathBuf>) {
         self.conditions().unused = folders;
+    }
+
+    pub(in crate::node) fn set_orphans(&self, description: Option<String>) {
+        self.conditions().orphans = description;
     }
 
     fn conditions(&self) -> MutexGuard<'_, Conditions> {

@@ -3,7 +3,8 @@
 //! A drain saves snapshots. With the write-ahead log enabled, every change is logged before it is acknowledged, and
 //! checkpoints let old logs be removed. Outdated files are rejected, because they could resurrect deleted entries. No
 //! file is removed until something newer has taken its place: `archive` and `loaded` move the others aside, and
-//! `salvage` reads them for an operator. Start at `data_dir::load`.
+//! `salvage` reads them for an operator. `orphans` finds the files that were left under another node name. Start at
+//! `data_dir::load`.
 
 mod alert;
 mod archive;
@@ -17,6 +18,7 @@ mod inspection;
 pub(super) mod last_write;
 mod loaded;
 mod log_reader;
+mod orphans;
 mod replay;
 mod retained;
 mod ring_file;
@@ -35,6 +37,7 @@ pub(super) use data_dir::DataDirOptions;
 pub(super) use files::{DataDir, check_writable};
 pub(super) use freshness::PreviousIncarnation;
 pub(super) use loaded::LoadedFiles;
+pub(super) use orphans::find_orphans;
 pub(super) use replay::last_ring;
 pub(super) use retained::{RetainedCell, RetainedReplicas, discard};
 pub(super) use ring_file::RingFile;

@@ -113,19 +113,22 @@ pub(super) fn replay(
 pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
     let folder = parts.returning.keep.clone()?;
     let prefix = file_prefix(parts);
-    let read_header = move || {
-        let files = data_files_in(&folder).ok()?;
-        let mut logs = files.iter().rev().filter(|file| file.kind == FileKind::Log && file.prefix == prefix);
-        logs.find_map(|log| match LogReader::open(&log.path).ok()?.next_record().ok()?? {
-            (WalRecord::Header(header), _) => Some(header),
-            _ => None,
-        })
-    };
+    let read_header = move || last_header(&data_files_in(&folder).ok()?, &prefix);
 
     let WalHeader { ring: nonce, generation, partitions, key_hash, .. } =
         parts.process.run_blocking(read_header).await.ok()??;
     let matches_settings = (partitions, key_hash) == (parts.partitions, parts.key_hash);
     matches_settings.then_some(RingShape { nonce, generation, partitions, key_hash })
+}
+
+/// The first header of the last readable log that has this prefix, among sorted files. Blocks.
+pub(super) fn last_header(files: &[DataFile], prefix: &str) -> Option<WalHeader> {
+    let mut logs = files.iter().rev().filter(|file| file.kind == FileKind::Log && file.prefix == prefix);
+
+    logs.find_map(|log| match LogReader::open(&log.path).ok()?.next_record().ok()?? {
+        (WalRecord::Header(header), _) => Some(header),
+        _ => None,
+    })
 }
 
 impl Replay<'_> {

@@ -38,7 +38,7 @@ BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-jobs sim-watches sim-streams sim-memory sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-jobs sim-disks sim-watches sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-release previous-all
 .PHONY: test-kubernetes
@@ -226,6 +226,10 @@ sim-sends: ### simulate sends between keys, with exports and imports; SEEDS=0..1
 sim-jobs: ### simulate jobs, with exports and imports; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_JOB_SEEDS={} $(TEST_CARGO) test --locked --test sim every_job_ends -- --nocapture
 
+sim-disks: ### simulate bad disks and wrong clocks in stateful rings; SEEDS=0..1000 WITHOUT=disks,clocks
+	$(SEED_GROUPS) | xargs -I {} env SIM_DISK_SEEDS={} SIM_DISK_WITHOUT='$(WITHOUT)' \
+		$(TEST_CARGO) test --locked --test sim no_single_disk -- --nocapture
+
 sim-watches: ### simulate watched reads; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_WATCH_SEEDS={} $(TEST_CARGO) test --locked --test sim watchers_see -- --nocapture
 
@@ -328,6 +332,7 @@ sim-short: ### run the simulation's seeds of `make checks`, which include every 
 	SIM_STATE_SEEDS=6..36 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 	$(MAKE) --no-print-directory sim-sends SEEDS=6..56
 	$(MAKE) --no-print-directory sim-jobs SEEDS=6..66
+	$(MAKE) --no-print-directory sim-disks SEEDS=4..54
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
 	SIM_STREAM_SEEDS=10..70 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	$(MAKE) --no-print-directory sim-streams SEEDS=1000010..1000040

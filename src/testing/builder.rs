@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::clock::SimulatedClock;
+use super::clock::{Boot, SimulatedClock};
 use super::observer::Observer;
 use super::ring::TestRing;
 use crate::node::{DEFAULT_LEASE, FullSyncLimits, RejoinSettings};
@@ -197,6 +197,8 @@ pub struct TestNode {
     pub(super) zone: Option<String>,
     pub(super) weight: u32,
     pub(super) clock_rate: f64,
+    /// `None` for the machine that runs the test.
+    pub(super) boot: Option<Boot>,
     pub(super) limits: ServerLimits,
 }
 
@@ -206,7 +208,14 @@ impl TestNode {
     /// # Panics
     /// If the name is invalid.
     pub fn new(name: &str) -> Self {
-        Self { name: node_name(name), zone: None, weight: 1, clock_rate: 1.0, limits: ServerLimits::default() }
+        Self {
+            name: node_name(name),
+            zone: None,
+            weight: 1,
+            clock_rate: 1.0,
+            boot: None,
+            limits: ServerLimits::default(),
+        }
     }
 
     /// Sets the node's failure zone.
@@ -231,6 +240,15 @@ impl TestNode {
     pub fn clock_rate(mut self, rate: f64) -> Self {
         assert!((0.5..=2.0).contains(&rate), "invalid clock rate {rate}: expected 0.5 to 2 times real time");
         self.clock_rate = rate;
+        self
+    }
+
+    /// Runs the node on a machine that booted when [`TestRing::elapsed`] was `at`, and whose wall clock is ahead by
+    /// `wall_clock_error_ms`. A restart with another `at` is a reboot.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn boot(mut self, at: Duration, wall_clock_error_ms: i64) -> Self {
+        self.boot = Some(Boot { at, wall_clock_error_ms });
         self
     }
 

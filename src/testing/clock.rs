@@ -8,15 +8,53 @@ use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
-use crate::types::{Clock, Time};
+use super::builder::TestNode;
+use crate::types::{Clock, Machine, Time};
 
 /// The reading of every clock when the ring is built. Well above zero, like that of a machine with a day of uptime.
 const START: Duration = Duration::from_secs(24 * 3600);
+/// The reading of a simulated machine's clock when it boots. As with `BootClock`, earlier times are representable.
+const AT_BOOT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+/// The reading of a correct wall clock when the ring is built.
+const WALL_START: Duration = Duration::from_secs(1_800_000_000);
+
+/// One boot of a simulated machine.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Boot {
+    /// In true time.
+    pub(super) at: Duration,
+    pub(super) wall_clock_error_ms: i64,
+}
+
+#[derive(Debug)]
+pub(super) struct SimulatedMachine {
+    pub(super) clock: SimulatedClock,
+    pub(super) boot: Boot,
+}
+
+impl Clock for SimulatedMachine {
+    fn now(&self) -> Time {
+        self.clock.now()
+    }
+}
+
+impl Machine for SimulatedMachine {
+    fn boot_id(&self) -> String {
+        format!("{:?}", self.boot.at)
+    }
+
+    fn wall_clock_ms(&self) -> u64 {
+        let correct_ms = u64::try_from((WALL_START + self.clock.elapsed()).as_millis()).unwrap_or(u64::MAX);
+        correct_ms.saturating_add_signed(self.boot.wall_clock_error_ms)
+    }
+}
 
 /// Reads tokio's paused clock, so that clock readings and timers agree. Can run fast or slow to simulate drift.
 #[derive(Debug, Clone)]
 pub(super) struct SimulatedClock {
     started_at: Instant,
+    /// The reading at `started_at`.
+    first_reading: Duration,
     rate: f64,
 }
 
@@ -27,18 +65,20 @@ impl SimulatedClock {
     /// See [`pause`].
     pub(super) fn start() -> Self {
         pause();
-        Self { started_at: simulated_now(), rate: 1.0 }
+        Self { started_at: simulated_now(), first_reading: START, rate: 1.0 }
     }
 
-    /// The same clock, running at `rate` times true time.
-    pub(super) fn at_rate(&self, rate: f64) -> Self {
-        Self { rate, ..self.clone() }
+    /// The same clock, with the rate and the boot of this node.
+    pub(super) fn of_node(&self, node: &TestNode) -> Self {
+        let first_reading = node.boot.map_or(START, |boot| AT_BOOT.saturating_sub(boot.at));
+
+        Self { started_at: self.started_at, first_reading, rate: node.clock_rate }
     }
 
     /// The clock's reading at `elapsed` after the ring was built.
     pub(super) fn at(&self, elapsed: Duration) -> Time {
         // Fast path: this is called very often, and most clocks have no drift.
-        Time::ZERO + START + if self.rate == 1.0 { elapsed } else { elapsed.mul_f64(self.rate) }
+        Time::ZERO + self.first_reading + if self.rate == 1.0 { elapsed } else { elapsed.mul_f64(self.rate) }
     }
 
     /// True time since the ring was built.

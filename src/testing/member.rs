@@ -7,7 +7,7 @@ use futures::FutureExt;
 use tokio::sync::watch;
 
 use super::builder::{TestNode, TestRingBuilder};
-use super::clock::SimulatedClock;
+use super::clock::{SimulatedClock, SimulatedMachine};
 use super::environment::SimEnvironment;
 use super::faults::FaultKind;
 use super::link::Link;
@@ -109,7 +109,7 @@ pub(super) fn build_fakes(
     rng: RandomSource,
 ) -> (NodeParts, NodeControls) {
     let node_process = NodeProcess { node: node.name.clone(), number: process_number };
-    let clock = env.clock.at_rate(node.clock_rate);
+    let clock = env.clock.of_node(&node);
     let (sender, connected) = watch::channel(true);
     let stores = [env.store.connect(), env.store.connect()];
     let bus = observed_bus(env, switch, Some(node_process.clone()), clock.clone());
@@ -129,7 +129,10 @@ pub(super) fn build_fakes(
         store: stores[index].clone(),
         bus,
     };
-    let process = Process::simulated();
+    let process = match node.boot {
+        Some(boot) => Process::simulated_on(Arc::new(SimulatedMachine { clock: clock.clone(), boot })),
+        None => Process::simulated(),
+    };
     let parts = NodeParts {
         ring: settings.name.clone(),
         node: node.name,

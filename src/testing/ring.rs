@@ -190,7 +190,7 @@ impl TestRing {
 
     /// The clock that `node` will read, with its drift.
     pub(crate) fn clock_of(&self, node: &TestNode) -> Arc<dyn Clock> {
-        Arc::new(self.env.clock.at_rate(node.clock_rate))
+        Arc::new(self.env.clock.of_node(node))
     }
 
     fn records(&self) -> MutexGuard<'_, settle::RecordCache> {

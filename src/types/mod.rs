@@ -15,6 +15,7 @@ mod flow;
 pub mod guard;
 mod hash;
 mod ids;
+mod machine;
 mod process;
 mod random;
 mod read_from;
@@ -44,6 +45,7 @@ pub use ids::{
     Epoch, FencingToken, Generation, Incarnation, InvalidName, NAME_MAX_BYTES, NodeId, NodeName, PartitionCount,
     PartitionId, RingName,
 };
+pub(crate) use machine::Machine;
 pub use process::Process;
 pub use random::RandomSource;
 pub use read_from::{ReadFrom, UnknownReadFrom};

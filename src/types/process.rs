@@ -12,6 +12,8 @@ use futures::future::BoxFuture;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
 
+use super::{BootClock, Machine};
+
 /// Spawns tasks, either directly on tokio or under the control of a simulation. Clones refer to the same process.
 ///
 /// A service that takes a `Process` can be given [`Process::real`] in production, and `TestRing::process` in a test
@@ -43,6 +45,8 @@ enum RunMode {
 #[derive(Debug, Default)]
 struct ProcessControl {
     state: Mutex<ProcessControlState>,
+    /// `None` for the real machine.
+    machine: Option<Arc<dyn Machine>>,
 }
 
 #[derive(Debug, Default)]
@@ -65,6 +69,17 @@ impl Process {
     #[doc(hidden)]
     pub fn simulated() -> Self {
         Self { control: Some(Arc::default()) }
+    }
+
+    /// A simulated process on a simulated machine.
+    #[cfg(feature = "testing")]
+    pub(crate) fn simulated_on(machine: Arc<dyn Machine>) -> Self {
+        Self { control: Some(Arc::new(ProcessControl { state: Mutex::default(), machine: Some(machine) })) }
+    }
+
+    pub(crate) fn machine(&self) -> Arc<dyn Machine> {
+        let simulated = self.control.as_ref().and_then(|control| control.machine.clone());
+        simulated.unwrap_or_else(|| Arc::new(BootClock))
     }
 
     /// Spawns a task. It resolves to `None` if the process is killed first.

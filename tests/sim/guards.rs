@@ -39,6 +39,8 @@ enum Shown {
     BySends,
     /// A seed of the simulation of jobs: see its `CAUGHT`.
     ByJobs,
+    /// A seed of the simulation of disks: see its `CAUGHT`.
+    ByDisks,
     /// A seed of the simulation of watches.
     ByWatches,
     /// A seed of the stream consumers' simulation: see its `CAUGHT`.
@@ -49,7 +51,7 @@ enum Shown {
     ByTest,
 }
 
-use Shown::{By, ByCopies, ByJobs, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, ByWatches, With};
+use Shown::{By, ByCopies, ByDisks, ByJobs, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, ByWatches, With};
 
 /// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
@@ -60,6 +62,7 @@ const STATE: &str = concat!(include_str!("state/mod.rs"), include_str!("state/re
 /// Source of the guard tests of sends.
 const SENDS: &str = include_str!("sends/mod.rs");
 const JOBS: &str = include_str!("jobs/mod.rs");
+const DISKS: &str = include_str!("disks/mod.rs");
 const WATCHES: &str = include_str!("watches.rs");
 /// Source of the stream consumers' guard tests.
 const STREAMS: &str = include_str!("streams/mod.rs");
@@ -143,7 +146,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::SlowNodeYields, By(5_000_000_291)),
     (Guard::WriteDeadline, By(5_000_000_005)),
     (Guard::ReplyAfterCommit, ByState),
-    (Guard::ReplayReplies, ByState),
+    (Guard::ReplayReplies, ByDisks),
     (Guard::PublishAfterCommit, ByState),
     (Guard::TimerRecheck, ByState),
     (Guard::ShareFitsFirst, ByTest),
@@ -262,7 +265,8 @@ fn without_any_one_guard_a_seed_breaks() {
             let (others, seed): (&[Guard], u64) = match *shown {
                 By(seed) => (&[], seed),
                 With(others, seed) => (others, seed),
-                ByMachine | ByCopies | ByServer | ByState | BySends | ByJobs | ByWatches | ByStreams | ByTest => {
+                ByMachine | ByCopies | ByServer | ByState | BySends | ByJobs | ByDisks | ByWatches | ByStreams
+                | ByTest => {
                     continue;
                 }
             };
@@ -306,6 +310,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             ByState => in_world(*guard, STATE, "stateful ring"),
             BySends => in_world(*guard, SENDS, "sends"),
             ByJobs => in_world(*guard, JOBS, "jobs"),
+            ByDisks => in_world(*guard, DISKS, "disks"),
             ByWatches => in_world(*guard, WATCHES, "watches"),
             ByStreams => in_world(*guard, STREAMS, "stream consumers"),
             ByServer => {

@@ -8,6 +8,7 @@
 //! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
 //! - `make sim-state SEEDS=a..b` simulates the stateful service (`SIM_STATE_SEEDS=a..b`).
 //! - `make sim-jobs SEEDS=a..b` simulates its jobs (`SIM_JOB_SEEDS=a..b`).
+//! - `make sim-disks SEEDS=a..b` simulates its bad disks and wrong clocks (`SIM_DISK_SEEDS=a..b`).
 //! - `make sim-streams SEEDS=a..b` simulates stream consumers (`SIM_STREAM_SEEDS=a..b`).
 //! - `make sim-memory SEEDS=a..b` simulates caches that are short of memory (`SIM_MEMORY_SEEDS=a..b`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
@@ -18,6 +19,7 @@ mod bursts;
 mod campaign;
 mod change_log;
 mod convergence;
+mod disks;
 mod fault_counts;
 #[allow(dead_code)]
 #[path = "../memory/planner/flow.rs"]

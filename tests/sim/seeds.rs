@@ -32,7 +32,7 @@ pub(crate) fn assert_guards_are_needed(caught: &[(Guard, u64, &str)], run_seed: 
 }
 
 /// `SIM_GUARDS` names guards to switch off, to find a seed that needs them. `target` is the one that replays a seed.
-pub(crate) fn assert_all_pass(seeds: Range<u64>, target: &str, run_seed: fn(u64) -> Result<(), String>) {
+pub(crate) fn assert_all_pass(seeds: Range<u64>, target: &str, run_seed: impl Fn(u64) -> Result<(), String>) {
     let _off = without(&crate::guards::asked().concat());
 
     let fails = |seed: &u64| run_seed(*seed).inspect_err(|violation| println!("seed {seed}: {violation}")).is_err();

@@ -76,7 +76,13 @@ pub(in crate::node) fn load(
     let files = dir.list()?;
     let stamp = Stamp::read(&dir.lock_file()).map_err(at(&dir.path("lock")))?.unwrap_or_default();
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
-    let reader = SnapshotReader { service: &*parts.service, shape: Some(shape), bounds, boot_clock: boot_clock(parts) };
+    let reader = SnapshotReader {
+        service: &*parts.service,
+        shape: Some(shape),
+        bounds,
+        boot_clock: boot_clock(parts),
+        machine: &*dir.machine,
+    };
 
     expect_own_partitions(parts, shape, &options.backup, LOAD_TIME_MAX);
     let recovery = recover(dir, &reader, &files, stamp, &options.previous)?;

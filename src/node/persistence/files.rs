@@ -12,7 +12,7 @@ use tempfile::NamedTempFile;
 
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::NodeParts;
-use crate::types::PartitionId;
+use crate::types::{Machine, PartitionId};
 
 /// The kinds of numbered files: `<ring>.<node>.<number>.<extension>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -154,26 +154,28 @@ pub(in crate::node) struct DataDir {
     /// `<ring>.<node>.lock`, which also holds the [`Stamp`].
     lock_file: Mutex<Arc<File>>,
     disturbances: AtomicU64,
+    /// Its clocks date the files.
+    pub(super) machine: Arc<dyn Machine>,
 }
 
 impl DataDir {
-    fn new(folder: &Path, prefix: String, lock_file: File) -> Self {
+    fn new(folder: &Path, prefix: String, lock_file: File, machine: Arc<dyn Machine>) -> Self {
         let lock_file = Mutex::new(Arc::new(lock_file));
 
-        Self { folder: folder.to_owned(), prefix, lock_file, disturbances: AtomicU64::new(0) }
+        Self { folder: folder.to_owned(), prefix, lock_file, disturbances: AtomicU64::new(0), machine }
     }
 
     /// Locks the node's files. Returns `None` if another process holds the lock.
     pub(in crate::node) fn try_lock(parts: &NodeParts, folder: &Path) -> io::Result<Option<Self>> {
         let prefix = file_prefix(parts);
         let locked = open_locked(folder, &prefix)?;
-        Ok(locked.map(|file| Self::new(folder, prefix, file)))
+        Ok(locked.map(|file| Self::new(folder, prefix, file, parts.process.machine())))
     }
 
     #[cfg(test)]
     pub(super) fn for_test(folder: &Path) -> io::Result<Self> {
         let file = open_locked(folder, "test")?.ok_or(io::ErrorKind::WouldBlock)?;
-        Ok(Self::new(folder, "test".to_owned(), file))
+        Ok(Self::new(folder, "test".to_owned(), file, Arc::new(crate::types::BootClock)))
     }
 
     /// Lets the next process in, even if parts of this one still refer to the directory. Does not wait for the disk.

@@ -11,12 +11,12 @@ use super::continuity::{CheckpointStart, Continuity};
 use super::files::{DataFile, FileKind, at, data_files_in, file_prefix};
 use super::freshness::{Freshness, RecoveredState};
 use super::log_reader::{LogError, LogReader, LoggedRecord};
-use super::snapshot::{SnapshotReader, boot_id, wall_clock_ms};
+use super::snapshot::SnapshotReader;
 use super::stamp::{Stamp, WalPosition};
 use super::wal::{MAGIC, WalHeader, WalRecord};
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Apply, Follower, ReplicatedChange};
-use crate::types::{BootClock, Clock, CollectByInsertion, PartitionId, Time};
+use crate::types::{CollectByInsertion, PartitionId, Time};
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
@@ -70,7 +70,7 @@ pub(super) fn replay(
         first_log: logs.first().map_or(0, |log| log.number),
         last_log: logs.last().map_or(0, |log| log.number),
         header: None,
-        boot: boot_id(),
+        boot: reader.machine.boot_id(),
     };
 
     for file in files.iter().filter(|file| file.kind == FileKind::Checkpoint) {
@@ -360,6 +360,7 @@ impl Replay<'_> {
             header.wall_ms + distance_from_header_ms
         };
 
-        BootClock.now() - Duration::from_millis(wall_clock_ms().saturating_sub(wall_ms))
+        let machine = self.reader.machine;
+        machine.now() - Duration::from_millis(machine.wall_clock_ms().saturating_sub(wall_ms))
     }
 }

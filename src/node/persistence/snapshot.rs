@@ -19,8 +19,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Write};
-use std::sync::LazyLock;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -35,7 +34,7 @@ use super::stamp::WalPosition;
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
 use crate::service::Service;
-use crate::types::{BootClock, Clock, Epoch, Generation, PartitionId, SharedSort, Time, Version};
+use crate::types::{BootClock, Clock, Epoch, Generation, Machine, PartitionId, SharedSort, Time, Version};
 
 const MAGIC: [u8; 5] = *b"NRCP\x01";
 const CHUNK_BYTES: usize = 1024 * 1024;
@@ -200,9 +199,10 @@ impl SnapshotWriter<'_> {
         let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(None) };
 
         let RingShape { nonce: ring, generation, .. } = *self.shape;
-        let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
+        let machine = &self.dir.machine;
+        let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: machine.wall_clock_ms() };
         let since_boot_ms = reading_ms(boot_clock(self.parts));
-        let origin = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms };
+        let origin = SnapshotOrigin { incarnation: self.incarnation, boot: machine.boot_id(), since_boot_ms };
         let encoded = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
 
         let encoded = encoded.and_then(|head| match replay_from {
@@ -300,6 +300,7 @@ pub(super) struct SnapshotReader<'a> {
     pub(super) bounds: Bounds,
     /// Measures the age of a file that was written since the last boot.
     pub(super) boot_clock: &'a dyn Clock,
+    pub(super) machine: &'a dyn Machine,
 }
 
 impl SnapshotReader<'_> {
@@ -344,7 +345,7 @@ impl SnapshotReader<'_> {
             return Err(FileError::Foreign);
         }
 
-        let age = snapshot_age(&head, origin.as_ref(), self.boot_clock);
+        let age = snapshot_age(&head, origin.as_ref(), self);
         self.service.clear(partition);
 
         loop {
@@ -419,25 +420,13 @@ pub(super) fn read_summary(file: &DataFile) -> Option<SnapshotSummary> {
 }
 
 /// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
-fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>, boot_clock: &dyn Clock) -> Duration {
-    let boot = boot_id();
+fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>, reader: &SnapshotReader<'_>) -> Duration {
+    let boot = reader.machine.boot_id();
     let same_boot = origin.filter(|origin| !boot.is_empty() && origin.boot == boot);
     Duration::from_millis(match same_boot {
-        Some(origin) => reading_ms(boot_clock).saturating_sub(origin.since_boot_ms),
-        None => wall_clock_ms().saturating_sub(head.written_ms),
+        Some(origin) => reading_ms(reader.boot_clock).saturating_sub(origin.since_boot_ms),
+        None => reader.machine.wall_clock_ms().saturating_sub(head.written_ms),
     })
-}
-
-/// The Linux boot ID, or an empty string on other platforms. Read once, because no descriptor may be free later.
-pub(super) fn boot_id() -> String {
-    static ID: LazyLock<String> =
-        LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
-    ID.trim().to_owned()
-}
-
-/// Milliseconds on the boot clock, which is never stepped but restarts at each boot.
-pub(super) fn since_boot_ms() -> u64 {
-    reading_ms(&BootClock)
 }
 
 /// The boot clock of the node's machine. A simulated machine has the node's own clock, so that its runs repeat.
@@ -447,12 +436,6 @@ pub(super) fn boot_clock(parts: &NodeParts) -> &dyn Clock {
 
 fn reading_ms(clock: &dyn Clock) -> u64 {
     clock.now().as_nanos() / 1_000_000
-}
-
-#[allow(clippy::disallowed_methods)] // No other clock spans a reboot. The value only affects remaining TTLs.
-pub(super) fn wall_clock_ms() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -540,7 +523,13 @@ mod tests {
         let staged = writer.stage(PARTITION, &meta, None)?.unwrap();
         let bounds = replica_bounds(&parts.timing, Duration::ZERO, 65_536, parts.partitions);
 
-        let reader = SnapshotReader { service: &*service, shape: Some(&current), bounds, boot_clock: &BootClock };
+        let reader = SnapshotReader {
+            service: &*service,
+            shape: Some(&current),
+            bounds,
+            boot_clock: &BootClock,
+            machine: &BootClock,
+        };
         reader.read(staged.file.reopen()?, PARTITION)?;
         Ok(service.0.lock().unwrap().clone())
     }

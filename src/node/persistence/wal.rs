@@ -48,11 +48,10 @@ use super::alert::PersistenceAlert;
 use super::durability::DurabilityState;
 use super::files::{DataDir, FileKind, at, create_private};
 use super::inspection::Inventory;
-use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::RingShape;
 use crate::replica::ReplicatedChange;
-use crate::types::{Epoch, Generation, KeyHash, PartitionCount, PartitionId, Throttle, Version};
+use crate::types::{Epoch, Generation, KeyHash, Machine, PartitionCount, PartitionId, Throttle, Version};
 
 pub(super) const MAGIC: [u8; 5] = *b"NRJL\x01";
 /// Length and checksum.
@@ -116,11 +115,11 @@ pub(super) struct WalHeader {
 }
 
 impl WalHeader {
-    fn new(shape: &RingShape, incarnation: Uuid) -> Self {
+    fn new(shape: &RingShape, incarnation: Uuid, machine: &dyn Machine) -> Self {
         let RingShape { nonce: ring, generation, partitions, key_hash } = *shape;
-        let boot = boot_id();
-        let since_boot_ms = since_boot_ms();
-        let wall_ms = wall_clock_ms();
+        let boot = machine.boot_id();
+        let since_boot_ms = machine.since_boot_ms();
+        let wall_ms = machine.wall_clock_ms();
         let previous_end = None;
 
         Self { ring, generation, partitions, key_hash, incarnation, boot, since_boot_ms, wall_ms, previous_end }
@@ -277,9 +276,12 @@ impl Wal {
     /// from the wall clock, so a clock step invalidates the recorded times. And `last_ring` reads only a log's first
     /// header.
     pub(super) fn needs_full_round(&self) -> bool {
+        let machine = &self.dir.machine;
         let state = self.state();
+
         state.file.is_some()
-            && (state.has_old_header || state.header.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
+            && (state.has_old_header
+                || state.header.has_clock_stepped(machine.since_boot_ms(), machine.wall_clock_ms()))
     }
 
     /// Continues the log for a new incarnation that holds replicas of `held_partitions`.
@@ -289,7 +291,7 @@ impl Wal {
 
         // The clock readings stay, so that a step since the log began is still noticed.
         let WalHeader { since_boot_ms, wall_ms, .. } = state.header;
-        state.header = WalHeader { since_boot_ms, wall_ms, ..WalHeader::new(shape, incarnation) };
+        state.header = WalHeader { since_boot_ms, wall_ms, ..WalHeader::new(shape, incarnation, &*self.dir.machine) };
         state.stamp = Stamp { incarnation, heartbeat: 0, ..state.stamp };
 
         let end = state.end;
@@ -496,7 +498,7 @@ impl Wal {
         // This also allocates the stamp's space, so that it can be overwritten on a full disk.
         dir.set_stamp(stamp)?;
         let file = create_log(&dir, number)?;
-        let header = WalHeader::new(shape, incarnation);
+        let header = WalHeader::new(shape, incarnation, &*dir.machine);
         let mut record = Vec::new();
         encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }), &mut record)?;
 
@@ -638,8 +640,8 @@ impl Wal {
         let previous_end = state.unsynced_file.is_some().then_some(state.end);
         state.end = WalPosition { log: number, bytes: MAGIC.len() as u64 };
 
-        state.header.since_boot_ms = since_boot_ms();
-        state.header.wall_ms = wall_clock_ms();
+        state.header.since_boot_ms = self.dir.machine.since_boot_ms();
+        state.header.wall_ms = self.dir.machine.wall_clock_ms();
         state.has_old_header = false;
         self.append_header(&mut state, previous_end);
 

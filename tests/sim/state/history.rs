@@ -14,44 +14,44 @@ use serde::{Deserialize, Serialize};
 use super::trouble::{self, TROUBLED, Trouble};
 
 /// An index into `History::turns`.
-pub(super) type TurnNumber = usize;
+pub(crate) type TurnNumber = usize;
 
 /// A key's state, and the reply to each call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Counter {
-    pub(super) count: usize,
-    pub(super) last_turn: Option<TurnNumber>,
+pub(crate) struct Counter {
+    pub(crate) count: usize,
+    pub(crate) last_turn: Option<TurnNumber>,
 }
 
 /// The payload of `add`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Increment {
+pub(crate) struct Increment {
     /// Unique to the request, and the same for its retries.
-    pub(super) request: u64,
-    pub(super) work_ms: u64,
-    pub(super) timer_ms: Option<u64>,
-    pub(super) messages: usize,
+    pub(crate) request: u64,
+    pub(crate) work_ms: u64,
+    pub(crate) timer_ms: Option<u64>,
+    pub(crate) messages: usize,
 }
 
 /// One run of the handler, whether or not it has committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct TurnRecord {
-    pub(super) previous: Option<TurnNumber>,
+pub(crate) struct TurnRecord {
+    pub(crate) previous: Option<TurnNumber>,
     /// `None` for a timer.
-    pub(super) increment: Option<Increment>,
-    pub(super) ended_at: Time,
+    pub(crate) increment: Option<Increment>,
+    pub(crate) ended_at: Time,
 }
 
 impl TurnRecord {
     /// The bodies of the messages that this turn publishes.
-    pub(super) fn messages(&self, number: TurnNumber) -> impl Iterator<Item = String> + use<> {
+    pub(crate) fn messages(&self, number: TurnNumber) -> impl Iterator<Item = String> + use<> {
         let count = self.increment.map_or(1, |increment| increment.messages);
         (0..count).map(move |index| format!("{number}.{index}"))
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CallOutcome {
+pub(crate) enum CallOutcome {
     Replied(Counter),
     NotExecuted,
     Unknown,
@@ -59,46 +59,46 @@ pub(super) enum CallOutcome {
 
 /// One call. A caller's retry is a further call with the same increment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct CallRecord {
-    pub(super) key: String,
+pub(crate) struct CallRecord {
+    pub(crate) key: String,
     /// `None` for a read.
-    pub(super) increment: Option<Increment>,
-    pub(super) sent_at: Time,
-    pub(super) ended_at: Time,
-    pub(super) outcome: CallOutcome,
+    pub(crate) increment: Option<Increment>,
+    pub(crate) sent_at: Time,
+    pub(crate) ended_at: Time,
+    pub(crate) outcome: CallOutcome,
 }
 
 /// A message that has reached the stream, possibly as a duplicate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MessageRecord {
-    pub(super) key: String,
-    pub(super) id: String,
-    pub(super) body: String,
+pub(crate) struct MessageRecord {
+    pub(crate) key: String,
+    pub(crate) id: String,
+    pub(crate) body: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct History {
-    pub(super) turns: Vec<TurnRecord>,
-    pub(super) calls: Vec<CallRecord>,
-    pub(super) messages: Vec<MessageRecord>,
-    pub(super) faults: Vec<String>,
+pub(crate) struct History {
+    pub(crate) turns: Vec<TurnRecord>,
+    pub(crate) calls: Vec<CallRecord>,
+    pub(crate) messages: Vec<MessageRecord>,
+    pub(crate) faults: Vec<String>,
     /// The request of each run of `trouble`.
-    pub(super) troubled_runs: Vec<u64>,
+    pub(crate) troubled_runs: Vec<u64>,
 }
 
 /// The handler of every node, with the history that they share.
 #[derive(Clone)]
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     clock: Arc<dyn Clock>,
     history: Arc<Mutex<History>>,
 }
 
 impl Recorder {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, history: Arc::default() }
     }
 
-    pub(super) fn history(&self) -> MutexGuard<'_, History> {
+    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap()
     }
 
@@ -119,6 +119,12 @@ impl Recorder {
         turn.set(new);
 
         new
+    }
+}
+
+impl AsRef<Self> for Recorder {
+    fn as_ref(&self) -> &Self {
+        self
     }
 }
 

@@ -10,7 +10,7 @@ use crate::workers::{Verdict, ensure};
 
 /// `Err` describes the violation.
 /// Checks all invariants. The ring must have had time to fire all timers and publish all messages.
-pub(super) fn check(history: &History, key: &str, last: Counter) -> Verdict {
+pub(crate) fn check(history: &History, key: &str, last: Counter) -> Verdict {
     let mut committed: Vec<_> = std::iter::successors(last.last_turn, |turn| history.turns[*turn].previous).collect();
     committed.reverse();
 

@@ -7,11 +7,10 @@ use nats_ring::ErrorCode;
 use nats_ring::state::request_id;
 use nats_ring::types::Executed;
 
-use super::history::{CallOutcome, CallRecord, Increment};
-use super::world::World;
-use crate::workers::{Entrance, KEYS};
+use super::history::{CallOutcome, CallRecord, Increment, Recorder};
+use crate::workers::{Entrance, KEYS, WorkerRing, Workload};
 
-pub(super) const TIMER_MAX: Duration = Duration::from_secs(4);
+pub(crate) const TIMER_MAX: Duration = Duration::from_secs(4);
 const THINK_TIME_MAX: Duration = Duration::from_millis(250);
 const WORK_MAX_MS: u64 = 40;
 
@@ -22,7 +21,7 @@ pub(super) enum Call {
     WithOwnId(Increment),
 }
 
-pub(super) async fn run_caller(world: &World, is_over: &Cell<bool>) {
+pub(crate) async fn run_caller(world: &WorkerRing<impl Workload + AsRef<Recorder>>, is_over: &Cell<bool>) {
     let mut acknowledged = Vec::new();
 
     while !is_over.get() {
@@ -45,7 +44,7 @@ pub(super) async fn run_caller(world: &World, is_over: &Cell<bool>) {
     }
 }
 
-fn draw_increment(world: &World) -> Increment {
+fn draw_increment(world: &WorkerRing<impl Workload>) -> Increment {
     let timer_max_ms = if world.rng.hits(0.2) { TIMER_MAX.as_millis() as u64 } else { 300 };
 
     Increment {
@@ -57,7 +56,7 @@ fn draw_increment(world: &World) -> Increment {
 }
 
 /// Makes a call through any node, after a pause, and records it.
-pub(super) async fn send(world: &World, key: &str, call: Call) -> CallOutcome {
+pub(super) async fn send(world: &WorkerRing<impl Workload + AsRef<Recorder>>, key: &str, call: Call) -> CallOutcome {
     world.wait_up_to(THINK_TIME_MAX).await;
     let Some(entrance) = world.any_entrance() else { return CallOutcome::NotExecuted };
 
@@ -71,7 +70,8 @@ pub(super) async fn send(world: &World, key: &str, call: Call) -> CallOutcome {
     let outcome = outcome.unwrap_or(CallOutcome::Unknown);
 
     let ended_at = world.ring.clock().now();
-    world.workload.history().calls.push(CallRecord { key: key.to_owned(), increment, sent_at, ended_at, outcome });
+    let record = CallRecord { key: key.to_owned(), increment, sent_at, ended_at, outcome };
+    world.workload.as_ref().history().calls.push(record);
 
     outcome
 }

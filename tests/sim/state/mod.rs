@@ -4,9 +4,9 @@
 //!
 //! `SIM_STATE_SEEDS=a..b` selects the seeds.
 
-mod history;
-mod invariants;
-mod load;
+pub(super) mod history;
+pub(super) mod invariants;
+pub(super) mod load;
 mod restore;
 mod trouble;
 mod world;

@@ -23,9 +23,9 @@ impl Workload for Recorder {
     }
 }
 
-impl World {
+impl<W: AsRef<Recorder>> WorkerRing<W> {
     /// Records and acknowledges the published messages. Never returns.
-    pub(super) async fn run_stream(&self) {
+    pub(crate) async fn run_stream(&self) {
         let bus = self.ring.bus();
         let mut messages = bus.subscribe("events.*", None, 4096).await.unwrap();
 
@@ -33,7 +33,7 @@ impl World {
             let (_, id) = message.headers.iter().find(|(name, _)| name == "Nats-Msg-Id").unwrap();
             let key = message.subject.strip_prefix("events.").unwrap().to_owned();
             let body = String::from_utf8(message.payload.to_vec()).unwrap();
-            self.workload.history().messages.push(MessageRecord { key, id: id.clone(), body });
+            self.workload.as_ref().history().messages.push(MessageRecord { key, id: id.clone(), body });
 
             if !self.is_stream_silent.get() {
                 let _ = bus.publish(Message { subject: message.reply.unwrap(), ..Message::default() }).await;

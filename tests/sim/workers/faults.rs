@@ -90,7 +90,7 @@ pub(crate) async fn inject_survivable(ring: &WorkerRing<impl Workload>) -> Verdi
     }
 }
 
-fn unreliable_network(world: &WorkerRing<impl Workload>) -> BusFaults {
+pub(crate) fn unreliable_network(world: &WorkerRing<impl Workload>) -> BusFaults {
     BusFaults {
         delay: Duration::from_millis(world.rng.up_to(60)),
         loss: world.rng.up_to(8) as f64 / 100.0,
@@ -147,7 +147,7 @@ async fn inject(world: &WorkerRing<impl Workload>, fault: Fault, victim: &str) -
             world.wait_up_to(LEASE * 3).await;
             ring.heal(victim);
         }
-        Fault::Join if world.names().len() < NODES_MAX => world.join().await,
+        Fault::Join if world.names().len() < NODES_MAX => _ = world.join().await,
         Fault::Join | Fault::Drain => {
             world.drain(victim).await?;
             replace(world, victim).await;
@@ -189,20 +189,24 @@ async fn inject(world: &WorkerRing<impl Workload>, fault: Fault, victim: &str) -
     Ok(())
 }
 
-/// Cuts each node's log to the synced position that its lock file records, after a checksum.
 fn lose_unsynced_data(folder: &Path) {
     let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
 
     for lock_file in paths.filter(|path| path.extension().is_some_and(|extension| extension == "lock")) {
-        let stamp = fs::read(&lock_file).unwrap();
-        let (_incarnation, _heartbeat, synced): (uuid::Uuid, u64, Option<(u64, u64)>) =
-            postcard::from_bytes(&stamp[8..]).unwrap();
-        let Some((number, bytes)) = synced else { continue };
+        cut_log_to_synced_position(&lock_file);
+    }
+}
 
-        // A node that has drained has no log.
-        if let Ok(log) = File::options().write(true).open(lock_file.with_extension(format!("{number}.log"))) {
-            log.set_len(bytes).unwrap();
-        }
+/// A node's lock file records that position, after a checksum.
+pub(crate) fn cut_log_to_synced_position(lock_file: &Path) {
+    let stamp = fs::read(lock_file).unwrap();
+    let (_incarnation, _heartbeat, synced): (uuid::Uuid, u64, Option<(u64, u64)>) =
+        postcard::from_bytes(&stamp[8..]).unwrap();
+    let Some((number, bytes)) = synced else { return };
+
+    // A node that has drained has no log.
+    if let Ok(log) = File::options().write(true).open(lock_file.with_extension(format!("{number}.log"))) {
+        log.set_len(bytes).unwrap();
     }
 }
 

@@ -8,6 +8,7 @@ pub(super) mod server;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
@@ -22,7 +23,7 @@ use faults::Fault;
 pub(super) const LEASE: Duration = Duration::from_secs(2);
 pub(super) const KEYS: [&str; 4] = ["north", "east", "south", "west"];
 const PARTITIONS: u16 = 3;
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(7);
+pub(super) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(7);
 const ATTEMPTS_MAX: usize = 180;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -47,6 +48,11 @@ pub(super) trait Workload {
 
     /// `None` for the default.
     fn replicas(&self) -> Option<Factor> {
+        None
+    }
+
+    /// `None` lets the seed choose between `quorum` and `eventual`.
+    fn consistency(&self) -> Option<Consistency> {
         None
     }
 }
@@ -114,6 +120,7 @@ impl<W: Workload> WorkerRing<W> {
         let ring = builder.build();
         let workload = workload_in(&ring);
         config.replicas = workload.replicas().or(config.replicas);
+        config.consistency = workload.consistency().unwrap_or(config.consistency);
 
         let record = Record::Config(Ok(config)).encode();
         ring.store().cas(&Key::Config.text(), Revision::NONE, record, LEASE).await.unwrap();
@@ -128,6 +135,10 @@ impl<W: Workload> WorkerRing<W> {
             names_used: Cell::new(0),
             data_dir,
         }
+    }
+
+    pub(super) fn data_dir(&self) -> &Path {
+        self.data_dir.path()
     }
 
     pub(super) fn choose<T: Clone>(&self, choices: &[T]) -> Option<T> {
@@ -155,9 +166,14 @@ impl<W: Workload> WorkerRing<W> {
         entrance.exited.run_until_cancelled(work(&entrance.node)).await
     }
 
-    pub(super) async fn join(&self) {
+    /// Returns the new node's name.
+    pub(super) async fn join(&self) -> String {
         self.names_used.set(self.names_used.get() + 1);
-        self.start(&format!("node-{}", self.names_used.get())).await;
+
+        let name = format!("node-{}", self.names_used.get());
+        self.start(&name).await;
+
+        name
     }
 
     pub(super) async fn start(&self, name: &str) {

@@ -48,7 +48,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Some partitions lost all replicas"
+          summary: "Some partitions lost all replicas, or wait for a second one"
           description: "Run nats-ring status to see the lost nodes and the next step"
       - alert: NatsRingSuspended
         expr: "nats_ring_suspended == 1"

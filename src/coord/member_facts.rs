@@ -10,6 +10,7 @@ use super::records::Member;
 use crate::types::Capability;
 
 const WRITE_AHEAD_LOG_LABEL: &str = "wal";
+const FIRST_START_PREFIX: &str = "first-start-";
 const OPERATION_PREFIX: &str = "op-";
 /// Release 0.2 announces no capabilities, but has these. Release 0.1 has none.
 const CAPABILITIES_OF_0_2: [Capability; 2] = [Capability::Tags, Capability::DatabaseWrites];
@@ -23,6 +24,8 @@ pub(crate) struct MemberFacts {
     pub(crate) service_labels: Vec<String>,
     /// Whether its replicas survive a crash.
     pub(crate) has_write_ahead_log: bool,
+    /// The start number of the first incarnation of the member's process, if that is an earlier one.
+    pub(crate) first_start: Option<u64>,
     /// The operations of a service whose operations can change.
     pub(crate) operations: Vec<String>,
     pub(crate) memory: MemberMemory,
@@ -58,6 +61,8 @@ impl MemberFacts {
             self.capabilities.insert(capability);
         } else if let Some(operation) = label.strip_prefix(OPERATION_PREFIX) {
             self.operations.push(operation.to_owned());
+        } else if let Some(start) = label.strip_prefix(FIRST_START_PREFIX) {
+            self.first_start = start.parse().ok();
         } else if label == WRITE_AHEAD_LOG_LABEL {
             self.has_write_ahead_log = true;
         } else if !self.memory.add_label(label) {
@@ -73,6 +78,8 @@ impl MemberFacts {
         if self.has_write_ahead_log {
             labels.push(WRITE_AHEAD_LOG_LABEL.to_owned());
         }
+
+        labels.extend(self.first_start.map(|start| format!("{FIRST_START_PREFIX}{start}")));
 
         // A name with a dot fits only `<ring>.<operation>`, which needs no announcement.
         let operations = self.operations.iter().filter(|operation| !operation.contains('.'));
@@ -129,6 +136,16 @@ mod tests {
         assert_eq!((facts.release.as_str(), facts.has_write_ahead_log), ("0.4.0", true));
         assert_eq!(facts.service_labels, ["quota-9"]);
         assert_eq!(facts.operations, ["add", "get"]);
+        assert_eq!(facts.encode(), version);
+    }
+
+    #[test]
+    fn a_rejoined_member_announces_the_first_start_of_its_process() {
+        let version = "0.8.0+disk-recovery.wal.first-start-12";
+        let facts = MemberFacts::decode(version);
+
+        assert_eq!(facts.first_start, Some(12));
+        assert!(facts.has(Capability::DiskRecovery));
         assert_eq!(facts.encode(), version);
     }
 

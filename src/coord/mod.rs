@@ -7,6 +7,7 @@
 //! *Metadata loss* is the deletion or rollback of the store. A watch reports it as a *reset*. `records` defines what is
 //! stored under each key. Start at `store`.
 
+mod claim_extension;
 mod compat;
 mod drains;
 mod generation_start;
@@ -21,12 +22,13 @@ mod ring_config;
 mod service_kind;
 mod store;
 
+pub(crate) use claim_extension::{ClaimExtension, ExtendedUpdate};
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
 pub(crate) use generation_start::GenerationStart;
 pub(crate) use member_facts::MemberFacts;
 pub(crate) use member_memory::MemberMemory;
 pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
-pub(crate) use record_watcher::{read_entry, read_leases, read_meta_value, read_records};
+pub(crate) use record_watcher::{WatchEvent, read_entry, read_leases, read_meta_value, read_records};
 pub use records::{
     Claim, ClaimState, FORMAT, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord,
     PlanReservation, PriorKnowledge, Record, RecordError, RejoinInfo,

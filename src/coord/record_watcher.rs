@@ -42,6 +42,13 @@ pub enum RecordEvent {
     Reset(String),
 }
 
+/// A [`RecordEvent`] whose records a function of the caller's has decoded.
+pub(crate) enum WatchEvent<T> {
+    Snapshot(Vec<T>),
+    Change(T),
+    Reset(String),
+}
+
 /// A watch that is reopened whenever it ends.
 pub struct RecordWatcher {
     store: Arc<dyn Store>,
@@ -77,6 +84,15 @@ impl RecordWatcher {
 
     /// Returns the next item, or `None` after a reset.
     pub async fn next(&mut self) -> Option<RecordEvent> {
+        Some(match self.next_with(read_entry).await? {
+            WatchEvent::Snapshot(updates) => RecordEvent::Snapshot(updates),
+            WatchEvent::Change(update) => RecordEvent::Change(Box::new(update)),
+            WatchEvent::Reset(reason) => RecordEvent::Reset(reason),
+        })
+    }
+
+    /// Like `next`, but decodes the entries with `read`, and skips those for which it returns `None`.
+    pub(crate) async fn next_with<T>(&mut self, read: fn(Entry) -> Option<T>) -> Option<WatchEvent<T>> {
         while !self.finished {
             let item = match &mut self.items {
                 Some(items) => items.next().await,
@@ -93,7 +109,7 @@ impl RecordWatcher {
             };
 
             let event = match item {
-                Some(item) => self.decode_item(item),
+                Some(item) => self.decode_item(item, read),
                 None => self.on_watch_lost().await,
             };
 
@@ -107,12 +123,12 @@ impl RecordWatcher {
 
     /// Takes up to `max` changes of claims (`own.*`) that are already queued, so that a caller that has fallen behind
     /// can batch them.
-    pub(crate) fn take_queued_claims(&mut self, max: usize) -> Vec<Update> {
+    pub(crate) fn take_queued_claims<T>(&mut self, max: usize, read: fn(Entry) -> Option<T>) -> Vec<T> {
         let Some(items) = &mut self.items else { return Vec::new() };
 
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
         let next_queued = || match Pin::new(&mut *items).next_if(is_claim).now_or_never()?? {
-            WatchItem::Change(entry) => Some(read_entry(entry)),
+            WatchItem::Change(entry) => Some(read(entry)),
             _ => None,
         };
 
@@ -120,12 +136,12 @@ impl RecordWatcher {
     }
 
     /// Handles a lost watch: yields a reset if the store's identity changed, and otherwise backs off.
-    async fn on_watch_lost(&mut self) -> Option<RecordEvent> {
+    async fn on_watch_lost<T>(&mut self) -> Option<WatchEvent<T>> {
         self.items = None;
 
         if self.store.identity().await.is_ok_and(|identity| identity != self.identity) {
             self.finished = true;
-            return Some(RecordEvent::Reset(
+            return Some(WatchEvent::Reset(
                 "the bucket's 'meta' record changed: the bucket was recreated or rolled back".to_owned(),
             ));
         }
@@ -136,26 +152,24 @@ impl RecordWatcher {
         None
     }
 
-    fn decode_item(&mut self, item: WatchItem) -> Option<RecordEvent> {
+    fn decode_item<T>(&mut self, item: WatchItem, read: fn(Entry) -> Option<T>) -> Option<WatchEvent<T>> {
         self.backoff.reset();
 
         if let Some(error) = unsupported_format(&item) {
             self.finished = true;
-            return Some(RecordEvent::Reset(error.to_string()));
+            return Some(WatchEvent::Reset(error.to_string()));
         }
 
         match item {
-            WatchItem::Snapshot(entries) => {
-                Some(RecordEvent::Snapshot(entries.into_iter().filter_map(read_entry).collect()))
-            }
-            WatchItem::Change(entry) => read_entry(entry).map(|update| RecordEvent::Change(Box::new(update))),
+            WatchItem::Snapshot(entries) => Some(WatchEvent::Snapshot(entries.into_iter().filter_map(read).collect())),
+            WatchItem::Change(entry) => read(entry).map(WatchEvent::Change),
             WatchItem::Gap(reason) => {
                 tracing::info!(scope = ?self.scope, reason, "watch interrupted");
                 None
             }
             WatchItem::Reset(reason) => {
                 self.finished = true;
-                Some(RecordEvent::Reset(reason))
+                Some(WatchEvent::Reset(reason))
             }
         }
     }

@@ -125,7 +125,7 @@ pub struct Gauges {
     pub copied_bytes: u64,
     /// Bytes of writes sent to nodes that had missed them.
     pub difference_bytes: u64,
-    /// Number of partitions that lost all replicas, by the event that they are waiting for.
+    /// Number of partitions without a replica that can take over, by the event that they are waiting for.
     pub waiting_partitions: Vec<(&'static str, usize)>,
     /// The plan's version.
     pub plan_version: u64,
@@ -156,7 +156,7 @@ impl Gauges {
         register_counts(target, "partitions_by_state", "state", help, &self.partitions_by_state);
         register_counts(target, "members", "state", "Members of the ring by state", &self.members_by_state);
 
-        let help = "Partitions that lost all replicas, by the event they are waiting for";
+        let help = "Partitions without a replica that can take over, by the event they are waiting for";
         register_counts(target, "waiting_partitions", "waits_for", help, &self.waiting_partitions);
         register_count(target, "moves_under_way", "Planned moves in progress from this node", self.moves_under_way);
 

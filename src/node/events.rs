@@ -166,8 +166,8 @@ fn log(node: &NodeName, event: &Event) {
         Event::Lost { partition, accepted: false } => {
             tracing::error!(
                 %node, %partition,
-                "no replica survived: the partition is unavailable until the loss is accepted (nats-ring on-loss \
-                 accept)"
+                "no replica survived: the partition is unavailable until a node returns with its files, or the \
+                 loss is accepted (nats-ring on-loss accept)"
             );
         }
         Event::StartsEmptyLater { partition, after } => {

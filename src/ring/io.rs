@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::event::{Event, Origin};
-use crate::coord::{CasError, Key, MemberFacts, Record, Revision, Update, WatchScope};
+use crate::coord::{CasError, ExtendedUpdate, Key, MemberFacts, Record, Revision, Update, WatchScope};
 use crate::service::Release;
 use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, Time};
 
@@ -56,9 +56,9 @@ pub(crate) enum Input {
     /// Time has passed.
     Wake,
     /// The ring's records at the start of the watch or after a relist. Applied atomically.
-    RingSnapshot(Vec<Update>),
+    RingSnapshot(Vec<ExtendedUpdate>),
     /// One record of the ring changed.
-    RingChange(Update),
+    RingChange(ExtendedUpdate),
     /// The leases in the watch's scope, and whether that scope is `all` of them.
     LeaseSnapshot { all: bool, leases: Vec<Update> },
     /// One lease changed.
@@ -82,6 +82,8 @@ pub(crate) enum Input {
     /// Recovery of a partition ended. The result has the survivors with all of this node's writes, which may omit this
     /// node itself, or the reason why this node has no usable replica.
     Recovered { partition: PartitionId, epoch: Epoch, result: Result<Vec<NodeId>, String> },
+    /// Recovery of a partition ended without a result, but this node's replica may still be needed.
+    RecoveryYielded { partition: PartitionId, epoch: Epoch, cause: YieldCause },
     /// This node began to receive a full sync, and so holds a replica that may not be wanted here.
     CopyBegun { partition: PartitionId },
     /// A follower has caught up.
@@ -137,9 +139,14 @@ pub(crate) enum Input {
 }
 
 impl Input {
+    /// A [`Self::RingSnapshot`] whose claims have no extensions.
+    pub(crate) fn ring_snapshot(updates: Vec<Update>) -> Self {
+        Self::RingSnapshot(updates.into_iter().map(ExtendedUpdate::from).collect())
+    }
+
     /// Whether the input may change what is known of members, leases or plans.
     pub(crate) fn concerns_membership(&self) -> bool {
-        let is_claim = |update: &Update| matches!(update.key, Key::Own(_));
+        let is_claim = |extended: &ExtendedUpdate| matches!(extended.update.key, Key::Own(_));
         match self {
             Self::RingChange(update) => !is_claim(update),
             Self::RingSnapshot(updates) => !updates.iter().all(is_claim),
@@ -176,6 +183,7 @@ pub enum IncarnationOutcome {
 
 /// An effect for the driver to perform. The actions of one step are executed in order, and none of them blocks on I/O.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant)] // An action lives for one step, so a box would only add an allocation.
 pub(crate) enum Action {
     /// Compare-and-set a record.
     Cas {
@@ -184,6 +192,8 @@ pub(crate) enum Action {
         key: Key,
         expected: Revision,
         record: Record,
+        /// The eligible nodes, if the record is a claim.
+        eligible: Vec<NodeId>,
         /// Whether to use the heartbeat connection rather than the data connection.
         heartbeat: bool,
         /// Subscribe to this partition's subject first, on the same connection, so that the acknowledgement also
@@ -223,8 +233,9 @@ pub(crate) enum Action {
     /// that responded. A survivor that would need a full sync is left out rather than cleared, because its replica
     /// still has every committed write.
     ///
-    /// `epoch` is the new one, and the `survivors` are the live members of the recorded set, this node first.
-    Recover { partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId> },
+    /// `epoch` is the new one, and the `survivors` are the live nodes that the claim lists, this node first. With
+    /// `terms`, this may yield [`Input::RecoveryYielded`] instead.
+    Recover { partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId>, terms: Option<RecoveryTerms> },
     /// On a non-owner, say whether the plan or the claim of this epoch wants a replica here.
     ///
     /// An unwanted replica is dropped if only owners of earlier epochs have replicated to it, and retained if one of a
@@ -255,6 +266,26 @@ pub(crate) enum Action {
     Emit(Event),
     /// End this incarnation.
     Finish(IncarnationOutcome),
+}
+
+/// The conditions for finishing a takeover, in a ring whose members all have `Capability::DiskRecovery`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct RecoveryTerms {
+    /// The survivors that have every acknowledged write, whatever the state of their disks.
+    pub(crate) confirmed: BTreeSet<NodeId>,
+    /// How many survivors must answer if no confirmed one does, including this node.
+    pub(crate) answers_needed: usize,
+    /// Whether the new members must first prove that their replicas are on disk.
+    pub(crate) awaits_disks: bool,
+}
+
+/// Why a node gives up a takeover.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum YieldCause {
+    /// This survivor has a better replica.
+    Outranked(NodeId),
+    /// Too few survivors have answered. The text is for the log.
+    Unanswered(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

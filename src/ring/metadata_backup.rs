@@ -60,7 +60,7 @@ pub(super) fn plan_order(plan: &PlanRecord) -> (Generation, u64) {
 impl MetadataBackup {
     /// Marks the records as those of an earlier process, which cannot know what the ring did after it stopped.
     pub(crate) fn mark_as_from_files(&mut self) {
-        self.members_in_files = self.claims.values().flat_map(|known| &known.claim.replicas).cloned().collect();
+        self.members_in_files = self.in_sync_nodes().cloned().collect();
     }
 
     /// Records the incarnation that saved this node's files. One that ended before its generation had a plan has served
@@ -153,6 +153,11 @@ impl MetadataBackup {
     /// The newest known claim of a partition.
     pub(crate) fn claim(&self, partition: PartitionId) -> Option<&Claim> {
         self.claims.get(&partition).map(|known| &known.claim)
+    }
+
+    /// The members of all in-sync sets, with repetitions.
+    pub(crate) fn in_sync_nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.claims.values().flat_map(|known| &known.claim.replicas)
     }
 
     /// Whether `node` is in the partition's in-sync set, and no other node serves the partition.

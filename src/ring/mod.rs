@@ -24,11 +24,12 @@ pub(crate) use congestion::CongestionWindow;
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use failure::{FailureKind, RESTORE_FAILED, SNAPSHOT_FAILED, StepFailure};
 pub use io::{CopySet, IncarnationOutcome, Offer, OpId};
-pub(crate) use io::{RefillOutcome, RefillRequest};
+pub(crate) use io::{RecoveryTerms, RefillOutcome, RefillRequest, YieldCause};
 pub use machine::Machine;
 pub(crate) use machine::{ExpiredFailure, GcRound, Inheritance, StaleRecords};
 pub(crate) use metadata_backup::MetadataBackup;
 pub use released::{Action, Input};
+pub(crate) use report::PartitionWait;
 pub use report::{
     CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,
 };

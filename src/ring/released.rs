@@ -129,8 +129,8 @@ impl Input {
     pub(super) fn into_internal(self) -> io::Input {
         match self {
             Self::Wake => io::Input::Wake,
-            Self::RingSnapshot(updates) => io::Input::RingSnapshot(updates),
-            Self::RingChange(update) => io::Input::RingChange(update),
+            Self::RingSnapshot(updates) => io::Input::ring_snapshot(updates),
+            Self::RingChange(update) => io::Input::RingChange(update.into()),
             Self::LeaseSnapshot { all, leases } => io::Input::LeaseSnapshot { all, leases },
             Self::LeaseChange(update) => io::Input::LeaseChange(update),
             Self::Cas { op, result } => io::Input::Cas { op, result },
@@ -161,7 +161,7 @@ impl Action {
     /// `None` for an action that only the built-in cache needs.
     pub(super) fn from_internal(action: io::Action) -> Option<Self> {
         Some(match action {
-            io::Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout } => {
+            io::Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout, .. } => {
                 Self::Cas { op, key, expected, record, heartbeat, subscribe, timeout }
             }
             io::Action::WatchLeases(scope) => Self::WatchLeases(scope),
@@ -176,7 +176,7 @@ impl Action {
             io::Action::OnOwn { op, grants, origin } => Self::OnOwn { op, grants, origin },
             io::Action::OnRelease { op, grants, why } => Self::OnRelease { op, grants, why },
             io::Action::Replicate { op, partition, epoch, copies } => Self::Replicate { op, partition, epoch, copies },
-            io::Action::Recover { partition, epoch, survivors } => Self::Recover { partition, epoch, survivors },
+            io::Action::Recover { partition, epoch, survivors, .. } => Self::Recover { partition, epoch, survivors },
             io::Action::Copy { partition, epoch, wanted } => Self::Copy { partition, epoch, wanted },
             io::Action::Transfer { partition, epoch, to, in_sync } => Self::Transfer { partition, epoch, to, in_sync },
             io::Action::SendOffer { to, offer } => Self::SendOffer { to, offer },

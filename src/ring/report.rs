@@ -139,3 +139,26 @@ pub struct WaitReport {
     /// The nodes that its claim lists as replicas, all of which are gone.
     pub lost: Vec<NodeName>,
 }
+
+/// Why a partition without an owner is not taken over yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PartitionWait {
+    /// No node with a replica is running.
+    Lost(WaitReport),
+    /// One node has returned with a replica, but its files may be old.
+    SecondNode {
+        /// The return of any one of these nodes ends the wait.
+        awaited: Vec<NodeName>,
+        /// With `on-loss accept`, the time until the files are used anyway.
+        remaining: Option<Duration>,
+    },
+}
+
+impl PartitionWait {
+    pub(crate) fn into_loss(self) -> Option<WaitReport> {
+        match self {
+            Self::Lost(report) => Some(report),
+            Self::SecondNode { .. } => None,
+        }
+    }
+}

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::coord::{
-    Claim, Key, Lease, LeaseState, Member, MemberFacts, MemberMemory, PlanRecord, Record, Revision, RingConfig, Update,
+    Claim, ClaimExtension, Key, Lease, LeaseState, Member, MemberFacts, MemberMemory, PlanRecord, Record, Revision,
+    RingConfig, Update,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
+use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version};
 
 /// A record and the revision it was seen at.
 #[derive(Debug, Clone, PartialEq, Hash)]
@@ -44,6 +45,8 @@ pub(crate) struct View {
     pub(crate) leases: BTreeMap<NodeName, Revisioned<Lease>>,
     /// By partition.
     pub(crate) claims: BTreeMap<PartitionId, Revisioned<Claim>>,
+    /// The extensions of those `claims` that have one.
+    extensions: BTreeMap<PartitionId, ClaimExtension>,
     /// The generation and epoch of each claim that a write of an earlier generation has replaced. Such a write was sent
     /// before a rollback, and found the revision that it expected again.
     pub(crate) overwritten: BTreeMap<PartitionId, (Generation, Epoch)>,
@@ -66,6 +69,7 @@ struct ClaimRefCounts {
     as_replica: usize,
     /// In the in-sync set of a released claim.
     as_released_replica: usize,
+    as_eligible: usize,
 }
 
 fn insert_if_newer<K: Ord, T>(map: &mut BTreeMap<K, Revisioned<T>>, key: K, seen: Revisioned<T>) -> bool {
@@ -130,38 +134,74 @@ impl View {
                 insert_if_newer(&mut self.leases, node, Revisioned { revision, record })
             }
             (Key::Own(partition), Record::Own(record)) => {
-                if self.claims.get(&partition).is_some_and(|known| known.revision >= revision) {
-                    return false;
-                }
-
-                self.impaired.remove(&partition);
-                self.impaired.extend(self.is_impaired(&record).then_some(partition));
-
-                self.update_claim_refs(&record, |count| *count += 1);
-                let generation = record.generation;
-
-                if let Some(replaced) = self.claims.insert(partition, Revisioned { revision, record }) {
-                    if generation < replaced.record.generation {
-                        self.overwritten.insert(partition, (replaced.record.generation, replaced.record.epoch));
-                    }
-
-                    self.update_claim_refs(&replaced.record, |count| *count -= 1);
-
-                    for id in replaced.record.replicas.iter().chain(replaced.record.holder()) {
-                        if self.claim_refs.get(id) == Some(&ClaimRefCounts::default()) {
-                            self.claim_refs.remove(id);
-                        }
-                    }
-                }
-
-                self.claims_version += 1;
-                true
+                self.apply_claim(partition, revision, record, ClaimExtension::default())
             }
             _ => false,
         }
     }
 
-    fn update_claim_refs(&mut self, claim: &Claim, change: impl Fn(&mut usize)) {
+    /// Like `apply`, for a claim with its extension.
+    pub(crate) fn apply_claim(
+        &mut self,
+        partition: PartitionId,
+        revision: Revision,
+        record: Claim,
+        extension: ClaimExtension,
+    ) -> bool {
+        if self.claims.get(&partition).is_some_and(|known| known.revision >= revision) {
+            return false;
+        }
+
+        self.impaired.remove(&partition);
+        self.impaired.extend(self.is_impaired(&record).then_some(partition));
+
+        self.update_claim_refs(&record, &extension.eligible, |count| *count += 1);
+        let generation = record.generation;
+
+        let replaced_eligible = self.extensions.remove(&partition).unwrap_or_default().eligible;
+        if extension != ClaimExtension::default() {
+            self.extensions.insert(partition, extension);
+        }
+
+        if let Some(replaced) = self.claims.insert(partition, Revisioned { revision, record }) {
+            if generation < replaced.record.generation {
+                self.overwritten.insert(partition, (replaced.record.generation, replaced.record.epoch));
+            }
+
+            self.update_claim_refs(&replaced.record, &replaced_eligible, |count| *count -= 1);
+
+            for id in replaced.record.replicas.iter().chain(replaced.record.holder()).chain(&replaced_eligible) {
+                if self.claim_refs.get(id) == Some(&ClaimRefCounts::default()) {
+                    self.claim_refs.remove(id);
+                }
+            }
+        }
+
+        self.claims_version += 1;
+        true
+    }
+
+    /// The nodes outside the partition's in-sync set that have every acknowledged write.
+    pub(crate) fn eligible(&self, partition: PartitionId) -> &[NodeId] {
+        self.extensions.get(&partition).map_or(&[], |extension| &extension.eligible)
+    }
+
+    /// The members of the partition's in-sync set, then its eligible nodes.
+    pub(crate) fn listed(&self, partition: PartitionId) -> impl Iterator<Item = &NodeId> {
+        let members = self.claims.get(&partition).into_iter().flat_map(|seen| &seen.record.replicas);
+        members.chain(self.eligible(partition))
+    }
+
+    /// The version of the partition's last write, if its last owner has recorded it.
+    pub(crate) fn last_write(&self, partition: PartitionId) -> Option<Version> {
+        self.extensions.get(&partition)?.last_write
+    }
+
+    fn update_claim_refs(&mut self, claim: &Claim, eligible: &[NodeId], change: impl Fn(&mut usize)) {
+        for id in eligible {
+            change(&mut self.claim_refs.entry(id.clone()).or_default().as_eligible);
+        }
+
         change(self.set_sizes.entry(claim.replicas.len()).or_default());
         self.set_sizes.retain(|_, count| *count > 0);
 
@@ -176,7 +216,7 @@ impl View {
         }
     }
 
-    /// The incarnations that any claim names, as owner or in its in-sync set.
+    /// The incarnations that any claim names: as owner, in its in-sync set or as eligible.
     pub(crate) fn named(&self) -> impl Iterator<Item = &NodeId> {
         self.claim_refs.keys()
     }

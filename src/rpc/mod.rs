@@ -33,8 +33,8 @@ pub use router::RoutedCall;
 pub(crate) use router::{AttemptPath, InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit};
 #[doc(hidden)]
 pub use router::{Router, RouterParts};
-pub(crate) use routes::Loss;
 pub use routes::Route;
+pub(crate) use routes::{Loss, LossEnd};
 #[doc(hidden)]
 pub use routes::{RouteChanges, RouteTable};
 #[cfg(feature = "opentelemetry")]

@@ -30,11 +30,13 @@ pub enum Capability {
     CompleteFirst,
     /// Responds to a forwarded plain request at the inbox of the node that relays the response, from its data connection.
     InboxRelay,
+    /// Lists eligible nodes in claims, and does not trust one node's files alone. Only a stateful service has this.
+    DiskRecovery,
 }
 
 impl Capability {
     /// The capabilities of this build.
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Tags,
         Self::DatabaseWrites,
         Self::Renewals,
@@ -44,6 +46,7 @@ impl Capability {
         Self::Refills,
         Self::CompleteFirst,
         Self::InboxRelay,
+        Self::DiskRecovery,
     ];
 
     /// The announced name, of letters, digits and hyphens. It must never change.
@@ -58,6 +61,7 @@ impl Capability {
             Self::Refills => "refills",
             Self::CompleteFirst => "complete-first",
             Self::InboxRelay => "inbox-relay",
+            Self::DiskRecovery => "disk-recovery",
         }
     }
 }

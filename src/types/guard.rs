@@ -472,6 +472,33 @@ guards! {
     ///
     /// Without it: healthy messages become dead letters with a poisonous one.
     FailedBatchSplits = "failed-batch-splits",
+    /// A member that leaves an in-sync set which is then too small remains eligible
+    /// (`ring::machine::partition::eligibility`).
+    ///
+    /// Without it: the partition depends on the disk of its last member.
+    LeaverStaysEligible = "leaver-stays-eligible",
+    /// A takeover needs the answer of a confirmed replica, or those of two listed nodes
+    /// (`ring::machine::partition::listed`).
+    ///
+    /// Without it: old files replace the complete ones of a node that returns later.
+    SecondAnswer = "second-answer",
+    /// An unconfirmed replica that is behind leaves the in-sync set in a takeover (`node::replication::takeover`).
+    ///
+    /// Without it: old files count as confirmed at the next takeover.
+    UnconfirmedLeaves = "unconfirmed-leaves",
+    /// A node joins an in-sync set only once its replica is on disk (`node::replication::disk_sync`).
+    ///
+    /// Without it: a new member that crashes returns without data, like a second bad disk.
+    SavedBeforeJoining = "saved-before-joining",
+    /// While the in-sync set is too small, a node saves its replica before a full sync erases it
+    /// (`node::replication::full_sync`).
+    ///
+    /// Without it: during the sync, the owner's disk has the only replica.
+    FallbackBeforeSync = "fallback-before-sync",
+    /// A replica from before a reboot gives way to one whose machine has kept running (`node::persistence::rebooted`).
+    ///
+    /// Without it: a wrong clock fires timers early, and lets retried calls take effect twice.
+    RebootedGivesWay = "rebooted-gives-way",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -26,7 +26,7 @@ mod one_node;
 #[allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 mod planted_violations;
 mod recording_service;
-#[path = "../campaign/schedule.rs"]
+#[path = "../campaign/schedule/mod.rs"]
 #[allow(dead_code, unreachable_pub)]
 mod schedule;
 

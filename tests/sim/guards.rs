@@ -146,7 +146,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::SlowNodeYields, By(5_000_000_291)),
     (Guard::WriteDeadline, By(5_000_000_005)),
     (Guard::ReplyAfterCommit, ByState),
-    (Guard::ReplayReplies, ByDisks),
+    (Guard::ReplayReplies, ByState),
     (Guard::PublishAfterCommit, ByState),
     (Guard::TimerRecheck, ByState),
     (Guard::ShareFitsFirst, ByTest),
@@ -178,6 +178,12 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::WatchFollowsOwner, ByWatches),
     (Guard::FailedBatchRepeats, ByStreams),
     (Guard::FailedBatchSplits, ByStreams),
+    (Guard::LeaverStaysEligible, ByDisks),
+    (Guard::SecondAnswer, ByDisks),
+    (Guard::UnconfirmedLeaves, ByDisks),
+    (Guard::SavedBeforeJoining, ByDisks),
+    (Guard::FallbackBeforeSync, ByDisks),
+    (Guard::RebootedGivesWay, ByDisks),
 ];
 
 /// A seed that fails without the guards and passes with them.

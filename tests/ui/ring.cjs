@@ -160,8 +160,8 @@ test("a slow move, missing replicas and lost partitions are marked", async (t) =
   first.start();
   await shows(page, "#health", /Unavailable 4 of 4 partitions have no serving owner/);
   await counts(page, "#map .unserved:not(.moving)", 4);
-  await shows(page, "#alerts", /4 partitions lost all replicas What to do: .*on-loss accept/);
+  await shows(page, "#alerts", /4 partitions waiting for node-.* What to do: .*on-loss accept/);
   await page.getByRole("button", { name: "no serving owner" }).click();
-  await shows(page, "#partition-details", /Waiting lost with node-1; .*on-loss accept/);
+  await shows(page, "#partition-details", /Waiting for node-1; .*on-loss accept/);
   await audit(page, "unavailable");
 });

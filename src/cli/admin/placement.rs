@@ -58,7 +58,7 @@ pub(in crate::cli) struct UnpinArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct ForgetArgs {
-    /// Name of the dead node
+    /// Name of the dead node; partitions stop waiting for it, and give up any writes that only it has
     node: NodeName,
     #[command(flatten)]
     change: ChangeArgs,

@@ -87,12 +87,13 @@ pub(in crate::cli) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String>
 /// `all replicas lost (node-1, node-2); waiting another 21 s; …`.
 pub(in crate::cli) fn loss_wait(wait: &LossWait) -> String {
     let lost_nodes = names(&wait.lost);
-    let until = match (wait.what, wait.remaining_seconds) {
-        (LossWaitKind::EmptyStart, Some(seconds)) => format!("waiting another {}", format_seconds(seconds)),
-        _ => "waiting until the loss is accepted".to_owned(),
+    let state = match (wait.what, wait.remaining_seconds.map(format_seconds)) {
+        (LossWaitKind::EmptyStart, Some(time)) => format!("all replicas lost ({lost_nodes}); waiting another {time}"),
+        (_, Some(time)) => format!("waiting for {lost_nodes}, for at most {time}"),
+        (_, None) => format!("waiting for {lost_nodes}"),
     };
 
-    format!("all replicas lost ({lost_nodes}); {until}; {}", wait.hint)
+    format!("{state}; {}", wait.hint)
 }
 
 /// One line per group of waiting partitions, then a count of those not listed.
@@ -201,7 +202,7 @@ mod tests {
         let lines = waiting_lines(&reports);
         let hint = &reports.waiting[0].waits.hint;
         assert_eq!(lines[0], format!("partitions 1 4: all replicas lost (a, b); waiting another 21 s; {hint}"));
-        assert!(lines[1].starts_with("partitions 2 3: all replicas lost (a, b); waiting until the loss is accepted"));
+        assert!(lines[1].starts_with("partitions 2 3: waiting for a, b; start those nodes with their files"));
         assert!(lines[1].contains("nats-ring on-loss accept"), "{lines:?}");
         assert_eq!(lines[2], "and 2 more partitions");
     }

@@ -161,6 +161,43 @@ impl Default for RejoinSettings {
     }
 }
 
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+impl NodeParts {
+    /// The parts of a node with default settings, an empty store and a network of its own.
+    pub(in crate::node) fn in_memory(service: Arc<dyn Service>) -> Self {
+        use crate::coord::mem::MemStore;
+        use crate::rpc::mem::MemSwitch;
+        use crate::types::ManualClock;
+
+        Self {
+            ring: RingName::new("r").unwrap(),
+            node: NodeName::new("n").unwrap(),
+            zone: None,
+            weight: 1,
+            http: None,
+            partitions: PartitionCount::DEFAULT,
+            key_hash: Default::default(),
+            created_with: Default::default(),
+            timing: Timing::for_lease(Duration::from_secs(3)),
+            service,
+            store: Arc::new(MemStore::new(1)),
+            heartbeat_store: Arc::new(MemStore::new(1)),
+            bus: Arc::new(MemSwitch::new(1).bus()),
+            connected: tokio::sync::watch::channel(true).1,
+            clock: Arc::new(ManualClock::default()),
+            process: Process::real(),
+            chance: RandomSource::real(),
+            limits: Default::default(),
+            observer: Arc::new(crate::rpc::server::Unobserved),
+            staging_bytes: 0,
+            copying: Default::default(),
+            returning: Default::default(),
+            queries: Vec::new(),
+        }
+    }
+}
+
 /// The future response to an asynchronous query. See [`Queries::answer_later`](crate::node::Queries::answer_later).
 #[doc(hidden)]
 pub type LaterAnswer = BoxFuture<'static, Result<Bytes, ServiceError>>;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::coord::{CasError, Key, Position, Record, Revision};
+use crate::coord::{CasError, ClaimExtension, Key, Position, Record, Revision};
 use crate::node::base::{NodeParts, RingShape, Supervisor, catch_panic};
 use crate::node::handoff::{
     Hooks, PendingOffer, TransferActivity, TransferSummary, TransferredState, seal_verdict, transfer,
@@ -23,10 +23,11 @@ use crate::node::handoff::{
 use crate::node::ingress::{Ingress, Subscriptions};
 use crate::node::membership::{SharedMachine, own_lease};
 use crate::node::replication::{
-    DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager, recover, run_refill,
+    DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager, TakeoverError, recover,
+    run_refill,
 };
 use crate::ring::io::{Action, Input};
-use crate::ring::{Offer, OpId, Origin, RefillOutcome, RefillRequest, SNAPSHOT_FAILED};
+use crate::ring::{Offer, OpId, Origin, RecoveryTerms, RefillOutcome, RefillRequest, SNAPSHOT_FAILED};
 use crate::rpc::envelope::OfferHead;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Message, RouteTable};
@@ -81,8 +82,9 @@ pub(super) struct Executor {
 impl Executor {
     pub(super) fn execute(&mut self, action: Action) {
         match action {
-            Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout } => {
-                self.cas(CasWrite { op, key, expected, record, timeout }, heartbeat, subscribe);
+            Action::Cas { op, key, expected, record, eligible, heartbeat, subscribe, timeout } => {
+                let extension = ClaimExtension::with_eligible(eligible);
+                self.cas(CasWrite { op, key, expected, record, extension, timeout }, heartbeat, subscribe);
             }
             Action::OpenGate(until) => {
                 if self.parts.timing.is_margin_low(self.gate.margin()) {
@@ -113,7 +115,7 @@ impl Executor {
             Action::Transfer { partition, epoch, to, in_sync: false } => self.transfer(partition, epoch, &to),
             Action::Transfer { partition, epoch, in_sync: true, .. } => self.await_replicas(partition, epoch),
             Action::Replicate { op, partition, epoch, copies } => self.replicas.replicate(op, partition, epoch, copies),
-            Action::Recover { partition, epoch, survivors } => self.recover(partition, epoch, survivors),
+            Action::Recover { partition, epoch, survivors, terms } => self.recover(partition, epoch, survivors, terms),
             Action::Copy { partition, epoch, wanted } => self.update_replica(partition, epoch, wanted),
             Action::Refill(request) => self.pending_refills.push(request),
             Action::SendOffer { to, offer } => self.send_offer(&to, offer),
@@ -181,7 +183,8 @@ impl Executor {
                 return Input::Cas { op: write.op, result: Err(CasError::Unknown(error.to_string())) };
             }
 
-            let result = store.cas(&write.key.text(), write.expected, write.record.encode(), write.timeout).await;
+            let value = write.extension.encode(&write.record);
+            let result = store.cas(&write.key.text(), write.expected, value, write.timeout).await;
             _ = result.as_ref().map(|revision| position.saw(*revision));
 
             // An earlier renewal may have succeeded unacknowledged. Read the lease's revision now, because the watch
@@ -303,11 +306,16 @@ impl Executor {
     }
 
     /// Recovers a partition from its surviving replicas.
-    fn recover(&mut self, partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId>) {
+    fn recover(&mut self, partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId>, terms: Option<RecoveryTerms>) {
         let grant = self.new_grant(partition, epoch);
         let replicas = Arc::clone(&self.replicas);
         self.spawn_input(async move {
-            let result = catch_panic(recover(&replicas, &grant, survivors)).await.and_then(|result| result);
+            let result = match catch_panic(recover(&replicas, &grant, survivors, terms)).await {
+                Ok(Ok(in_sync)) => Ok(in_sync),
+                Ok(Err(TakeoverError::Yielded(cause))) => return Input::RecoveryYielded { partition, epoch, cause },
+                Ok(Err(TakeoverError::Unusable(reason))) | Err(reason) => Err(reason),
+            };
+
             Input::Recovered { partition, epoch, result }
         });
     }
@@ -606,5 +614,6 @@ struct CasWrite {
     key: Key,
     expected: Revision,
     record: Record,
+    extension: ClaimExtension,
     timeout: Duration,
 }

@@ -21,8 +21,8 @@ use crate::node::base::{NodeParts, RingShape};
 use crate::node::membership::{AgreedMeta, IncarnationView};
 use crate::node::persistence::data_dir::{self, Loaded};
 use crate::node::persistence::{
-    DataDir, DataDirOptions, LoadedFiles, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal,
-    find_orphans, last_write, report_unused,
+    DataDir, DataDirOptions, LoadedFiles, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingAtStart,
+    RingFile, Wal, find_orphans, last_write, report_unused,
 };
 use crate::ring::{Machine, MetadataBackup, PreviousMembership};
 use crate::types::{NodeId, PartitionId};
@@ -57,6 +57,8 @@ pub(super) struct LeasesAtStart {
     /// The last lease of this node's name.
     own: Option<Lease>,
     others: Vec<Lease>,
+    /// Read only in a stateful ring.
+    ring: RingAtStart,
 }
 
 /// The state of a process that has ended, to be saved for the next.
@@ -169,6 +171,10 @@ impl NodePersistence {
             }
         }
 
+        if self.parts.service.exclusive_kind().is_some() {
+            leases.ring = RingAtStart::from(read_records(&*self.parts.store, WatchScope::Ring).await?);
+        }
+
         Ok(leases)
     }
 
@@ -181,7 +187,7 @@ impl NodePersistence {
     pub(super) async fn load(
         &mut self,
         agreed: &AgreedMeta,
-        LeasesAtStart { own: lease, others: other_leases }: LeasesAtStart,
+        LeasesAtStart { own: lease, others: other_leases, ring }: LeasesAtStart,
         previous_membership: Option<&PreviousMembership>,
         backup: &MetadataBackup,
     ) -> io::Result<RetainedReplicas> {
@@ -191,11 +197,13 @@ impl NodePersistence {
         let known_incarnations = [lease.as_ref().map(|lease| lease.incarnation), was];
         let voided = agreed.voided.iter().find(|id| id.node == self.parts.node).map(|id| id.incarnation.id);
 
+        let start = was.map(|was| was.start);
         let options = DataDirOptions {
             wal_enabled: self.checkpoint_interval.is_some(),
-            previous: PreviousIncarnation { lease, start: was.map(|was| was.start), voided },
+            previous: PreviousIncarnation { lease, start, voided, survives_empty_run: ring.compares_files() },
             backup: backup.clone(),
             other_leases,
+            may_have_skipped_wait: ring.may_have_ended_wait(&self.parts.node, backup),
             alert: self.alert.clone(),
         };
 

@@ -111,6 +111,8 @@ struct CarriedState {
     previous_membership: Option<PreviousMembership>,
     /// The ring's metadata as this node last saw it, for restoring it after metadata loss.
     backup: MetadataBackup,
+    /// The start number of this process's first incarnation, once that has ended.
+    first_start: Option<u64>,
     /// When the lease was last acknowledged.
     last_renewal: Time,
 }
@@ -270,7 +272,13 @@ impl NodeRunner {
 
         *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         RetainedReplicas::free_unusable(&self.retained, &*self.parts.service).await;
-        Ok(Some(CarriedState { incarnation_id, previous_membership, backup, last_renewal: Time::ZERO }))
+        Ok(Some(CarriedState {
+            incarnation_id,
+            previous_membership,
+            backup,
+            first_start: None,
+            last_renewal: Time::ZERO,
+        }))
     }
 
     /// Why the node's data and remembered records are void under `next`, if they are.
@@ -356,11 +364,12 @@ impl NodeRunner {
             incarnation_id: if has_replicas { latest_id } else { None },
             previous_membership: machine.previous_membership(),
             backup: machine.backup(),
+            first_start: carried.first_start.or(machine.id().map(|id| id.incarnation.start)),
             last_renewal: machine.lease_acked_at().unwrap_or(carried.last_renewal),
         }
     }
 
-    fn facts(&self) -> MemberFacts {
+    fn facts(&self, carried: &CarriedState) -> MemberFacts {
         let service = &self.parts.service;
         let mut facts = MemberFacts::of_this_build();
         facts.service_labels = service.labels();
@@ -371,13 +380,19 @@ impl NodeRunner {
             facts.capabilities.remove(&Capability::Refills);
         }
 
+        if service.exclusive_kind().is_some() {
+            facts.first_start = carried.first_start;
+        } else {
+            facts.capabilities.remove(&Capability::DiskRecovery);
+        }
+
         facts
     }
 
     fn new_session(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {
         let AgreedMeta { shape, identity, position, .. } = agreed;
         let parts = &self.parts;
-        let facts = self.facts();
+        let facts = self.facts(carried);
         let random_id = parts.chance.uuid();
         let id =
             carried.incarnation_id.map_or(random_id, |previous_id| Incarnation::inheriting_id(previous_id, random_id));

@@ -37,7 +37,7 @@ use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts, own_operations};
 use crate::rpc::{NetworkStatus, Router, subject};
 use crate::service::Gate;
-use crate::types::{NodeId, Throttle, Time};
+use crate::types::{Capability, NodeId, Throttle, Time};
 
 /// Capacity of the input channel. Senders wait when it is full.
 const INPUT_CAPACITY: usize = 4096;
@@ -102,6 +102,8 @@ impl Session {
             generation_start: self.generation_start,
             backup: self.backup.clone(),
             missing_replicas: RetainedReplicas::missing_from_files(&self.retained, &self.shape),
+            versions: RetainedReplicas::versions_in(&self.retained),
+            rebooted: self.wal.as_ref().map(|(wal, _)| wal.rebooted.partitions()).unwrap_or_default(),
             saved_by: RetainedReplicas::saver(&self.retained),
         };
 
@@ -206,6 +208,8 @@ impl Session {
     async fn close_replicas(&self, replicas: &ReplicaManager, outcome: &IncarnationOutcome) {
         let rejoin = &self.parts.returning;
         let should_retain = match outcome {
+            // A claim may list an evicted node as eligible, and so rely on its files.
+            IncarnationOutcome::Evicted if self.wal.is_some() && self.facts.has(Capability::DiskRecovery) => true,
             IncarnationOutcome::Evicted => !rejoin.delay.is_zero(),
             // `keep` is the data directory, where the replicas will be saved.
             IncarnationOutcome::Left | IncarnationOutcome::DrainIncomplete => {

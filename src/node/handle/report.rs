@@ -13,11 +13,10 @@ use crate::node::base::{
     ShortOfMemory, Status, Suspended,
 };
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
-use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationReport, Wait, WaitReport};
+use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, PartitionWait, ReservationReport, Wait, WaitReport};
 use crate::rpc::status::SHUTTING_DOWN;
-#[cfg(feature = "http")]
 use crate::types::CollectByInsertion;
-use crate::types::{Epoch, NodeName, PartitionId};
+use crate::types::{Epoch, NodeName, PartitionId, RingName};
 
 impl Ring {
     /// Whether this node currently accepts no handoff, because its hooks keep failing.
@@ -69,15 +68,15 @@ impl Ring {
         self.shared_machine().map(|machine| machine.lock().config()).unwrap_or_default()
     }
 
-    /// If the partition has lost all its replicas, what must happen before it restarts empty. Otherwise `None`.
+    /// If the partition has no replica that can take over, what it waits for. Otherwise `None`.
     #[doc(hidden)]
     pub fn waits(&self, partition: PartitionId) -> Option<LossWait> {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
         }
 
-        let machine = self.shared_machine();
-        machine.and_then(|machine| machine.lock().waits(partition)).map(|report| loss_wait(&report))
+        let wait = self.shared_machine()?.lock().partition_wait(partition)?;
+        Some(loss_wait(&self.inner.parts.ring, wait))
     }
 
     /// The node's suspension state, or `None` if it is not suspended.
@@ -161,6 +160,9 @@ impl Ring {
 
         self.correct_if_outside(&mut report, phase);
 
+        let waits = view.machine.as_ref().map(|machine| machine.lock().partition_waits()).unwrap_or_default();
+        let waits = waits.into_iter().map(|(partition, wait)| (partition, loss_wait(&inner.parts.ring, wait)));
+
         Status {
             ring: inner.parts.ring.clone(),
             node: inner.parts.node.clone(),
@@ -170,7 +172,12 @@ impl Ring {
             uptime: inner.parts.clock.now().since(inner.started),
             plan_version: report.plan_version,
             members: report.members.iter().map(member_status).collect(),
-            partitions: partitions(&report, view.replicas.as_deref(), inner.shape.partitions.ids()),
+            partitions: partitions(
+                &report,
+                &waits.collect_by_insertion(),
+                view.replicas.as_deref(),
+                inner.shape.partitions.ids(),
+            ),
             moves: moves(&report),
             rules: report.rules,
             places_kept: report.places_kept.iter().map(reservation_status).collect(),
@@ -270,6 +277,7 @@ fn reservation_status(report: &ReservationReport) -> ReservationStatus {
 
 fn partitions(
     report: &MachineReport,
+    waits: &BTreeMap<PartitionId, LossWait>,
     manager: Option<&ReplicaManager>,
     ids: impl Iterator<Item = PartitionId>,
 ) -> Vec<PartitionStatus> {
@@ -277,8 +285,6 @@ fn partitions(
     let unknown = (None, Epoch::ZERO, OwnershipStatus::Unowned);
     let no_replicas = CopiesReport::default();
     let owners = report.partitions.iter().cloned().chain(std::iter::repeat(unknown));
-    let waits: BTreeMap<PartitionId, &WaitReport> =
-        report.waits.iter().map(|(partition, report)| (*partition, report)).collect();
 
     let status = |(partition, (owner, epoch, ownership)): (PartitionId, (Option<NodeName>, Epoch, OwnershipStatus))| {
         let state = match ownership {
@@ -303,17 +309,22 @@ fn partitions(
                 .collect(),
             short_of_memory: short_of_memory(partition, manager),
             under_replicated: replica_set.live < report.copies_wanted,
-            waits: waits.get(&partition).map(|report| loss_wait(report)),
+            waits: waits.get(&partition).cloned(),
         }
     };
 
     ids.zip(owners).map(status).collect()
 }
 
-fn loss_wait(WaitReport { wait, lost }: &WaitReport) -> LossWait {
+fn loss_wait(ring: &RingName, wait: PartitionWait) -> LossWait {
     match wait {
-        Wait::EmptyStart { left: remaining } => LossWait::until_empty_start(lost.clone(), rounded_seconds(*remaining)),
-        Wait::Acceptance => LossWait::until_accepted(lost.clone()),
+        PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost }) => {
+            LossWait::until_empty_start(lost, rounded_seconds(left))
+        }
+        PartitionWait::Lost(WaitReport { wait: Wait::Acceptance, lost }) => LossWait::until_accepted(lost),
+        PartitionWait::SecondNode { awaited, remaining } => {
+            LossWait::until_second_node(ring, awaited, remaining.map(rounded_seconds))
+        }
     }
 }
 

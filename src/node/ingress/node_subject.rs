@@ -19,8 +19,8 @@ use super::read_failover::LIVENESS_PROBE;
 use super::state::{Ingress, is_marked_overloaded};
 use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
 use crate::node::replication::{
-    DISK_SYNC_TIMEOUT, HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_refill,
-    encode_response, handle_refill, is_disk_sync_request, replica_spans,
+    DISK_SYNC_TIMEOUT, HandoffHeader, RecoveryRequest, ReplicationMessage, decode_message, encode_group_response,
+    encode_refill, encode_response, handle_refill, is_disk_sync_request, replica_spans,
 };
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::io::Input;
@@ -284,6 +284,7 @@ impl Ingress {
                 encode_group_response(&self.replica_manager.handle_group(appends))
             }
             Ok(ReplicationMessage::Durability(versions)) => return self.confirm_durability(subject, versions),
+            Ok(ReplicationMessage::Recovery(request)) => return self.support_recovery(subject, request),
             Ok(ReplicationMessage::Refill(refill)) => encode_refill(&handle_refill(&self.replica_manager, &refill)),
             Ok(ReplicationMessage::Single(partition, request)) => {
                 let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
@@ -326,6 +327,19 @@ impl Ingress {
 
         self.tasks.spawn(async move {
             if let Some(payload) = replicas.handle_durability_request(&versions).await {
+                // If the response is lost, the owner sends the request again.
+                let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
+            }
+        });
+    }
+
+    /// Responds in a separate task, because the response may wait for the disk.
+    fn support_recovery(&self, subject: String, request: RecoveryRequest) {
+        let replicas = Arc::clone(&self.replica_manager);
+        let bus = Arc::clone(&self.bus);
+
+        self.tasks.spawn(async move {
+            if let Some(payload) = replicas.handle_recovery_request(request).await {
                 // If the response is lost, the owner sends the request again.
                 let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
             }

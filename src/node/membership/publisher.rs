@@ -1,6 +1,6 @@
 //! Periodically copies state from the ring state machine to other parts of this node.
 //!
-//! The routing table learns which partitions have lost every replica, so that requests for them fail fast with a
+//! The routing table learns which partitions cannot be taken over, so that requests for them fail fast with a
 //! reason. The replica manager receives the ring-wide settings, and the gate its suspension limit. In the other
 //! direction, the machine learns that a drain is making progress.
 //!
@@ -17,11 +17,11 @@ use super::view::SharedMachine;
 use crate::node::handoff::TransferActivity;
 use crate::node::replication::ReplicaManager;
 use crate::ring::io::Input;
-use crate::ring::{Wait, WaitReport};
-use crate::rpc::{Loss, RouteTable};
+use crate::ring::{PartitionWait, Wait, WaitReport};
+use crate::rpc::{Loss, LossEnd, RouteTable};
 use crate::service::Gate;
 use crate::service::Service;
-use crate::types::{Capability, CollectByInsertion, NodeName, Time};
+use crate::types::{Capability, CollectByInsertion, NodeName, PartitionId, Time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -32,6 +32,8 @@ pub(in crate::node) struct StatePublisher {
     membership_version: Option<u64>,
     max_suspension: Duration,
     table_has_losses: bool,
+    /// Whether the wait for a second node has been logged.
+    awaits_second_node: bool,
     drain: DrainProgress,
     transfers: TransferActivity,
     peer_labels: Option<BTreeMap<String, NodeName>>,
@@ -45,6 +47,7 @@ impl StatePublisher {
             membership_version: None,
             max_suspension: Duration::ZERO,
             table_has_losses: true,
+            awaits_second_node: false,
             drain: DrainProgress::default(),
             transfers: TransferActivity::default(),
             peer_labels: None,
@@ -89,12 +92,13 @@ impl StatePublisher {
 
             if let Some(replicas) = replicas {
                 replicas.prune_restored(&machine);
+                replicas.confirm_fallbacks(&machine);
                 replicas.facts().refresh(&machine);
                 table.set_inbox_relay(replicas.facts().member_without(Capability::InboxRelay).is_none());
             }
 
             table.set_read_preference(machine.read_from());
-            machine.all_waits()
+            machine.partition_waits()
         };
         if let Some(replicas) = replicas {
             self.extend_drain_on_progress(now, machine, replicas);
@@ -103,11 +107,23 @@ impl StatePublisher {
             machine.defer(Input::DrainProgress(now));
             machine.defer(Input::Flushing);
         }
+
+        self.log_wait(&waiting);
+
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
             table.set_lost(
-                waiting.into_iter().map(|(partition, report)| (partition, loss(&report, now))).collect_by_insertion(),
+                waiting.into_iter().map(|(partition, wait)| (partition, loss(wait, now))).collect_by_insertion(),
             );
+        }
+    }
+
+    fn log_wait(&mut self, waiting: &[(PartitionId, PartitionWait)]) {
+        let partitions = waiting.iter().filter(|(_, wait)| matches!(wait, PartitionWait::SecondNode { .. })).count();
+        let was_logged = std::mem::replace(&mut self.awaits_second_node, partitions > 0);
+
+        if partitions > 0 && !was_logged {
+            tracing::warn!(partitions, "partitions wait for a second node with a replica; 'nats-ring status' names it");
         }
     }
 
@@ -138,14 +154,16 @@ impl StatePublisher {
     }
 }
 
-fn loss(WaitReport { wait, lost }: &WaitReport, now: Time) -> Loss {
-    let nodes = lost.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
-    let until = match wait {
-        Wait::EmptyStart { left: remaining } => Some(now + *remaining),
-        Wait::Acceptance => None,
+fn loss(wait: PartitionWait, now: Time) -> Loss {
+    let (nodes, end) = match wait {
+        PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost }) => {
+            (lost, LossEnd::EmptyStart(now + left))
+        }
+        PartitionWait::Lost(WaitReport { wait: Wait::Acceptance, lost }) => (lost, LossEnd::Acceptance),
+        PartitionWait::SecondNode { awaited, .. } => (awaited, LossEnd::SecondNode),
     };
 
-    Loss { nodes, starts_empty_at: until }
+    Loss { nodes: nodes.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", "), end }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::fallback::FallbackPass;
 use super::files::{DataFile, FileKind};
 use super::inspection::{inspect, take_inventory};
 use super::retained::RetainedReplicas;
@@ -83,6 +84,8 @@ pub(in crate::node) async fn write_checkpoints(
             if is_inspection_due {
                 inspect(&wal);
             }
+
+            FallbackPass { wal: &wal, position: &position, parts: &task_parts, shape: &shape }.run();
 
             let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
             if is_full_round {
@@ -307,7 +310,9 @@ impl CheckpointRound<'_> {
         let parts = self.parts;
         let shape = self.shape;
         let writer = SnapshotWriter { incarnation: uuid::Uuid::nil(), dir, parts, shape };
-        let staged = writer.stage(partition, &SnapshotMeta { promised, at, replay_from: Some(replay_from) }, None);
+        let is_from_earlier_boot = self.wal.rebooted.contains(partition);
+        let meta = SnapshotMeta { promised, at, replay_from: Some(replay_from), is_from_earlier_boot };
+        let staged = writer.stage(partition, &meta, None);
 
         // The file may contain parts of writes made meanwhile, so those must be durable in the log first. A follower
         // applies a write before it logs it, under the lock that `position` waits for. An owner does both under the

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::alert::PersistenceAlert;
 use super::archive::{Archive, OpenReplicas};
 use super::continuity::Continuity;
+use super::fallback;
 use super::files::{DataDir, DataFile, FileKind, at, end_of_logs, if_present};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
 use super::inspection::take_inventory;
@@ -41,6 +42,8 @@ pub(in crate::node) struct DataDirOptions {
     pub(in crate::node) backup: MetadataBackup,
     /// The current leases of the other nodes.
     pub(in crate::node) other_leases: Vec<Lease>,
+    /// Whether a single node may have continued a partition without this node's writes.
+    pub(in crate::node) may_have_skipped_wait: bool,
     pub(in crate::node) alert: PersistenceAlert,
 }
 
@@ -90,7 +93,12 @@ pub(in crate::node) fn load(
 
     let archived = archive(dir, parts, &files, stamp, &recovery, &options)?;
 
-    let RecoveredFiles { state, is_from_log, .. } = recovery;
+    let RecoveredFiles { mut state, is_from_log, .. } = recovery;
+
+    // A cache's entries may expire early or late.
+    let has_state = parts.service.exclusive_kind().is_some();
+    state.rebooted.retain(|partition| has_state && state.followers.contains_key(partition));
+
     let wal = if options.wal_enabled {
         let start = match is_from_log {
             true => continue_logs(dir, &files, &state, stamp)?,
@@ -103,6 +111,8 @@ pub(in crate::node) fn load(
             Some(partition) => file.kind == FileKind::Snapshot || !recoverable.contains(&partition),
             None => false,
         })?;
+
+        state.rebooted.iter().for_each(|partition| wal.rebooted.insert(*partition));
 
         take_inventory(&wal)?;
         Some(wal)
@@ -202,6 +212,8 @@ fn archive(
 
     // Less one lease, for the time until this node follows the claims.
     let loss_wait = parts.returning.delay.min(parts.timing.set_ends_after()).saturating_sub(parts.timing.lease);
+    let loss_wait = if options.may_have_skipped_wait { Duration::ZERO } else { loss_wait };
+
     Ok(Some(LoadedFiles::new(archive, open, &options.backup, doubtful_incarnations(&options.other_leases, loss_wait))))
 }
 
@@ -227,7 +239,9 @@ fn convert_snapshots(writer: &SnapshotWriter<'_>, state: &RecoveredState) -> io:
     for (partition, follower) in &state.followers {
         let Some(at) = follower.at() else { continue };
 
-        let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: Some(replay_from) };
+        let is_from_earlier_boot = state.rebooted.contains(partition);
+        let meta =
+            SnapshotMeta { promised: follower.promised(), at, replay_from: Some(replay_from), is_from_earlier_boot };
         if let Some(staged) = writer.stage(*partition, &meta, None).map_err(io::Error::other)? {
             staged.commit(writer.dir, FileKind::Checkpoint, *partition)?;
             recoverable.insert(*partition);
@@ -254,6 +268,7 @@ fn remove_logs(dir: &DataDir) -> io::Result<()> {
 pub(in crate::node) fn remove_files(dir: &DataDir) -> io::Result<()> {
     remove_logs(dir)?;
     dir.remove(|_| true)?;
+    fallback::list(dir)?.into_keys().try_for_each(|partition| fallback::remove(dir, partition))?;
 
     for path in [usage_file::path(dir), RingFile::path(dir)] {
         if_present(std::fs::remove_file(&path)).map_err(at(&path))?;

@@ -66,7 +66,7 @@ impl Wal {
         Ok(has_checkpoint.into_iter().map(|has_checkpoint| has_checkpoint && is_log_durable).collect())
     }
 
-    fn has_checkpoint(&self, partitions: &[PartitionId]) -> Vec<bool> {
+    pub(super) fn has_checkpoint(&self, partitions: &[PartitionId]) -> Vec<bool> {
         let state = self.state();
         let unsynced = &state.durability.unsynced_checkpoints;
 

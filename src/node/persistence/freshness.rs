@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::stamp::WalPosition;
 use crate::coord::{Lease, LeaseState};
 use crate::replica::Follower;
-use crate::types::PartitionId;
+use crate::types::{Incarnation, PartitionId};
 
 /// How long a node may have kept running after it last updated its files, for them still to be used. Allows for the
 /// last second before a power failure.
@@ -37,6 +37,8 @@ pub(in crate::node) struct PreviousIncarnation {
     pub(in crate::node) start: Option<u64>,
     /// An incarnation of this node whose data the ring has declared void, because it ran on a rolled-back store.
     pub(in crate::node) voided: Option<Uuid>,
+    /// Whether the files stay valid if the node has since run without them, as when its volume was not mounted.
+    pub(in crate::node) survives_empty_run: bool,
 }
 
 impl PreviousIncarnation {
@@ -53,7 +55,10 @@ impl PreviousIncarnation {
             // files stand. A later one makes them outdated, unless it never renewed its lease and so may have ended
             // before writing anything. Without a start number, assume that it is a later one.
             let ran_since = self.start.is_none_or(|start| start < lease.incarnation.start) && lease.beat > 0;
-            return if ran_since { Freshness::Outdated } else { Freshness::Complete };
+            let ran_with_files = lease.incarnation.continues(&Incarnation { start: 0, id: incarnation });
+            let is_outdated = ran_since && (ran_with_files || !self.survives_empty_run);
+
+            return if is_outdated { Freshness::Outdated } else { Freshness::Complete };
         }
 
         let lag = heartbeat.map(|heartbeat| lease.held_since(heartbeat.saturating_add(UNRECORDED_HEARTBEATS)));
@@ -73,6 +78,8 @@ pub(super) struct RecoveredState {
     /// End of the readable part of the last log.
     pub(super) log_end: Option<WalPosition>,
     pub(super) followers: BTreeMap<PartitionId, Follower>,
+    /// The partitions with data from an earlier boot, which was aged by the wall clock.
+    pub(super) rebooted: BTreeSet<PartitionId>,
     /// Partitions that may have been partly loaded and must be discarded.
     pub(super) rejected: Vec<PartitionId>,
     /// Partitions whose files are corrupt, incomplete or from another ring.
@@ -129,14 +136,13 @@ impl RecoveredState {
 mod tests {
     use super::Freshness::{Complete, Outdated};
     use super::*;
-    use crate::types::Incarnation;
 
     #[test]
     fn files_are_outdated_if_the_node_outlived_them() {
         let freshness_for = |(start, beat), heartbeat| {
             let incarnation = Incarnation { start, id: Uuid::from_u128(start.into()) };
             let lease = Lease { incarnation, state: LeaseState::Evicted, beat, lease_ms: 3000, resumed: None };
-            PreviousIncarnation { lease: Some(lease), start: Some(5), voided: None }
+            PreviousIncarnation { lease: Some(lease), start: Some(5), ..PreviousIncarnation::default() }
                 .freshness(Uuid::from_u128(5), heartbeat)
         };
 
@@ -145,5 +151,18 @@ mod tests {
 
         let after_drain = [(4, 900), (5, 900), (6, 0), (6, 1)].map(|lease| freshness_for(lease, None));
         assert_eq!(after_drain, [Complete, Complete, Complete, Outdated]);
+    }
+
+    #[test]
+    fn files_survive_only_a_run_without_them() {
+        let freshness_for = |(memory_id, survives_empty_run)| {
+            let incarnation = Incarnation { start: 6, id: Uuid::from_u64_pair(memory_id, 6) };
+            let lease = Lease { incarnation, state: LeaseState::Left, beat: 9, lease_ms: 3000, resumed: None };
+            let previous = PreviousIncarnation { lease: Some(lease), start: Some(5), voided: None, survives_empty_run };
+
+            previous.freshness(Uuid::from_u64_pair(1, 5), None)
+        };
+
+        assert_eq!([(2, true), (1, true), (2, false)].map(freshness_for), [Complete, Outdated, Outdated]);
     }
 }

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt;
-use serde::{Deserialize, Serialize};
 
 use crate::coord::{
-    CasError, Claim, ClaimState, Entry, FORMAT, Key, Record, Revision, Store, Update, WatchItem, WatchScope, read_entry,
+    CasError, Claim, ClaimExtension, ClaimState, Entry, ExtendedUpdate, Key, Record, Revision, Store, Update,
+    WatchItem, WatchScope,
 };
 use crate::types::{NodeId, PartitionId, Version};
 
@@ -19,49 +19,33 @@ const CONCURRENCY: usize = 256;
 /// Time allowed for reading and rewriting all claims.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-#[derive(Serialize)]
-struct AnnotatedClaim<'a> {
-    format: u32,
-    #[serde(flatten)]
-    claim: &'a Claim,
-    last_write: Version,
-}
-
-#[derive(Deserialize)]
-struct Annotation {
-    last_write: Version,
-}
-
 /// A released claim in the store.
 struct ReleasedClaim {
     partition: PartitionId,
     revision: Revision,
     claim: Claim,
-    last_write: Option<Version>,
+    extension: ClaimExtension,
 }
 
 impl ReleasedClaim {
     fn decode(entry: Entry) -> Option<Self> {
-        let annotation = serde_json::from_slice::<Annotation>(entry.value.as_ref()?).ok();
-        let Update { key: Key::Own(partition), revision, record: Record::Own(claim) } = read_entry(entry)? else {
-            return None;
-        };
+        let ExtendedUpdate { update, extension } = ExtendedUpdate::read(entry)?;
+        let Update { key: Key::Own(partition), revision, record: Record::Own(claim) } = update else { return None };
 
-        let last_write = annotation.map(|annotation| annotation.last_write);
-        (claim.state == ClaimState::Released).then_some(Self { partition, revision, claim, last_write })
+        (claim.state == ClaimState::Released).then_some(Self { partition, revision, claim, extension })
     }
 }
 
 /// Records the `versions` of the replicas of `me`, which has left, in the claims that it released.
 pub(in crate::node) async fn record(store: &dyn Store, me: &NodeId, versions: &BTreeMap<PartitionId, Version>) {
-    rewrite(store, |released| {
+    rewrite(store, |mut released| {
         let was_in_sync = released.claim.owner == *me && released.claim.replicas.contains(me);
         if !was_in_sync {
             return None;
         }
 
-        let last_write = *versions.get(&released.partition)?;
-        Some(ReleasedClaim { last_write: Some(last_write), ..released })
+        released.extension.last_write = Some(*versions.get(&released.partition)?);
+        Some(released)
     })
     .await;
 }
@@ -73,12 +57,13 @@ pub(in crate::node) async fn rejoin_sets(
     versions: &BTreeMap<PartitionId, Version>,
 ) {
     rewrite(store, |mut released| {
-        let (last_write, version) = released.last_write.zip(versions.get(&released.partition))?;
+        let (last_write, version) = released.extension.last_write.zip(versions.get(&released.partition))?;
         if *version != last_write || released.claim.replicas.iter().any(|id| id.node == saved_by.node) {
             return None;
         }
 
         released.claim.replicas.push(saved_by.clone());
+        released.extension.eligible.retain(|id| id.node != saved_by.node);
         Some(released)
     })
     .await;
@@ -87,10 +72,9 @@ pub(in crate::node) async fn rejoin_sets(
 /// Replaces each released claim with the result of `change`, if there is one. Starts again after a conflict, because
 /// nodes that start together rewrite the same claims.
 async fn rewrite(store: &dyn Store, change: impl Fn(ReleasedClaim) -> Option<ReleasedClaim>) {
-    let write = |ReleasedClaim { partition, revision, claim, last_write }| async move {
-        let annotated = AnnotatedClaim { format: FORMAT, claim: &claim, last_write: last_write? };
-        let value = serde_json::to_vec(&annotated).ok()?;
-        store.cas(&Key::Own(partition).text(), revision, value.into(), TIME_LIMIT).await.err()
+    let write = |ReleasedClaim { partition, revision, claim, extension }| async move {
+        let value = extension.encode(&Record::Own(claim));
+        store.cas(&Key::Own(partition).text(), revision, value, TIME_LIMIT).await.err()
     };
 
     let rewrite_all = async {

@@ -208,6 +208,10 @@ impl Replay<'_> {
         let loaded = self.reader.load(file, partition)?;
         self.continuity.add_checkpoint(partition, loaded.as_ref().and_then(|loaded| loaded.replay_from));
 
+        if loaded.as_ref().is_some_and(|loaded| loaded.is_from_earlier_boot) {
+            self.recovered.rebooted.insert(partition);
+        }
+
         match loaded.map(|loaded| (loaded.follower, loaded.replay_from)) {
             Some((follower, Some(replay_from))) => _ = self.replicas.insert(partition, (follower, replay_from)),
             _ => self.reject_as_damaged(partition),
@@ -321,6 +325,10 @@ impl Replay<'_> {
         // A checkpoint taken during writes already contains some of them.
         changes.retain(|change| change.version > replica_version);
         let Some(last) = changes.last().map(|change| change.version) else { return };
+
+        if self.header.as_ref().is_some_and(|header| header.boot.is_empty() || header.boot != self.boot) {
+            self.recovered.rebooted.insert(partition);
+        }
 
         let service = self.reader.service;
 

@@ -72,6 +72,10 @@ impl RetainedReplicas {
         cell.lock().unwrap_or_else(PoisonError::into_inner).ring_nonce == Some(shape.nonce)
     }
 
+    pub(in crate::node) fn versions_in(cell: &RetainedCell) -> BTreeMap<PartitionId, Version> {
+        cell.lock().unwrap_or_else(PoisonError::into_inner).versions()
+    }
+
     /// The incarnation whose files the cell holds, if this process resumes it.
     pub(in crate::node) fn saver(cell: &RetainedCell) -> Option<Uuid> {
         cell.lock().unwrap_or_else(PoisonError::into_inner).incarnation

@@ -19,6 +19,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Write};
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,7 +66,7 @@ struct SnapshotOrigin {
     /// The last incarnation of the process that wrote the file, or nil in a checkpoint. The next process resumes that
     /// incarnation's replicas.
     incarnation: Uuid,
-    /// Boot ID, or empty if the platform has none.
+    /// Boot ID. Empty if the platform has none, or if the replica's deadlines still depend on the wall clock.
     boot: String,
     since_boot_ms: u64,
 }
@@ -78,6 +79,8 @@ pub(super) struct SnapshotMeta {
     pub(super) at: Version,
     /// For a checkpoint, the log position from which to replay.
     pub(super) replay_from: Option<WalPosition>,
+    /// See `rebooted`. The next process must know this too, even within this boot.
+    pub(super) is_from_earlier_boot: bool,
 }
 
 /// A replica loaded from a snapshot.
@@ -86,6 +89,8 @@ pub(super) struct LoadedSnapshot {
     /// The incarnation that wrote the file.
     pub(super) incarnation: Option<Uuid>,
     pub(super) replay_from: Option<WalPosition>,
+    /// Whether it was aged by the wall clock.
+    pub(super) is_from_earlier_boot: bool,
 }
 
 /// An error reading or writing a snapshot.
@@ -182,7 +187,11 @@ pub(super) struct StagedSnapshot {
 impl StagedSnapshot {
     /// Gives the file its name, replacing any older file, and returns its size. The caller must sync the directory.
     pub(super) fn commit(self, dir: &DataDir, kind: FileKind, partition: PartitionId) -> io::Result<u64> {
-        self.file.persist(dir.numbered_path(kind, partition.get().into()))?;
+        self.commit_as(&dir.numbered_path(kind, partition.get().into()))
+    }
+
+    pub(super) fn commit_as(self, path: &Path) -> io::Result<u64> {
+        self.file.persist(path)?;
         Ok(self.bytes)
     }
 }
@@ -195,14 +204,15 @@ impl SnapshotWriter<'_> {
         meta: &SnapshotMeta,
         limits: Option<SnapshotLimits>,
     ) -> Result<Option<StagedSnapshot>, FileError> {
-        let SnapshotMeta { promised, at, replay_from } = *meta;
+        let SnapshotMeta { promised, at, replay_from, is_from_earlier_boot } = *meta;
         let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(None) };
 
         let RingShape { nonce: ring, generation, .. } = *self.shape;
         let machine = &self.dir.machine;
         let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: machine.wall_clock_ms() };
         let since_boot_ms = reading_ms(boot_clock(self.parts));
-        let origin = SnapshotOrigin { incarnation: self.incarnation, boot: machine.boot_id(), since_boot_ms };
+        let boot = if is_from_earlier_boot { String::new() } else { machine.boot_id() };
+        let origin = SnapshotOrigin { incarnation: self.incarnation, boot, since_boot_ms };
         let encoded = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
 
         let encoded = encoded.and_then(|head| match replay_from {
@@ -261,7 +271,8 @@ impl SnapshotWriter<'_> {
         for (&partition, follower) in followers {
             let Some(at) = follower.at() else { continue };
 
-            let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: None };
+            let meta =
+                SnapshotMeta { promised: follower.promised(), at, replay_from: None, is_from_earlier_boot: false };
             let max_bytes = SNAPSHOT_BYTES_MAX.saturating_sub(bytes);
             let deadline = started_at + SAVE_TIME_LIMIT;
             let limits = (!last_replicas.contains(&partition)).then_some(SnapshotLimits { max_bytes, deadline });
@@ -326,7 +337,7 @@ impl SnapshotReader<'_> {
         }
     }
 
-    fn read(&self, file: impl io::Read, partition: PartitionId) -> Result<LoadedSnapshot, FileError> {
+    pub(super) fn read(&self, file: impl io::Read, partition: PartitionId) -> Result<LoadedSnapshot, FileError> {
         let mut reader = Hashed::new(BufReader::new(file));
         match reader.read_bytes(MAGIC.len())?[..] {
             ref magic if *magic == MAGIC => {}
@@ -345,7 +356,10 @@ impl SnapshotReader<'_> {
             return Err(FileError::Foreign);
         }
 
-        let age = snapshot_age(&head, origin.as_ref(), self);
+        let boot = self.machine.boot_id();
+        let same_boot = origin.as_ref().filter(|origin| !boot.is_empty() && origin.boot == boot);
+        let is_from_earlier_boot = same_boot.is_none();
+        let age = snapshot_age(&head, same_boot, self);
         self.service.clear(partition);
 
         loop {
@@ -365,7 +379,12 @@ impl SnapshotReader<'_> {
         self.service.note_loaded(partition, head.at);
 
         let follower = Follower::restored(head.promised, head.at, self.bounds);
-        Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), replay_from })
+        Ok(LoadedSnapshot {
+            follower,
+            incarnation: origin.map(|origin| origin.incarnation),
+            replay_from,
+            is_from_earlier_boot,
+        })
     }
 
     /// Loads those of `files` that a drain saved.
@@ -374,7 +393,7 @@ impl SnapshotReader<'_> {
         for file in files.iter().filter(|file| file.kind == FileKind::Snapshot) {
             let Some(partition) = file.partition() else { continue };
             match self.load(file, partition)? {
-                Some(LoadedSnapshot { follower, incarnation, .. }) => {
+                Some(LoadedSnapshot { follower, incarnation, is_from_earlier_boot, .. }) => {
                     // One drain saves all snapshots, so the older ones were put here and lack writes.
                     if incarnation.zip(recovered.incarnation).is_some_and(|(this, other)| this != other) {
                         recovered.freshness = Freshness::Outdated;
@@ -382,6 +401,7 @@ impl SnapshotReader<'_> {
 
                     recovered.incarnation = incarnation.or(recovered.incarnation);
                     recovered.followers.insert(partition, follower);
+                    recovered.rebooted.extend(is_from_earlier_boot.then_some(partition));
                 }
                 None => {
                     recovered.rejected.push(partition);
@@ -420,9 +440,7 @@ pub(super) fn read_summary(file: &DataFile) -> Option<SnapshotSummary> {
 }
 
 /// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
-fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>, reader: &SnapshotReader<'_>) -> Duration {
-    let boot = reader.machine.boot_id();
-    let same_boot = origin.filter(|origin| !boot.is_empty() && origin.boot == boot);
+fn snapshot_age(head: &SnapshotHeader, same_boot: Option<&SnapshotOrigin>, reader: &SnapshotReader<'_>) -> Duration {
     Duration::from_millis(match same_boot {
         Some(origin) => reading_ms(reader.boot_clock).saturating_sub(origin.since_boot_ms),
         None => reader.machine.wall_clock_ms().saturating_sub(head.written_ms),
@@ -444,12 +462,8 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use super::*;
-    use crate::coord::mem::MemStore;
     use crate::node::base::replica_bounds;
-    use crate::ring::Timing;
-    use crate::rpc::mem::MemSwitch;
     use crate::service::{BoxError, CopyChunks, Grant, Request, ServiceError};
-    use crate::types::{ManualClock, NodeName, PartitionCount, Process, RandomSource, RingName};
 
     const PARTITION: PartitionId = PartitionId::new(0);
 
@@ -476,38 +490,10 @@ mod tests {
         }
     }
 
-    fn parts(service: Arc<ChunkList>) -> NodeParts {
-        NodeParts {
-            ring: RingName::new("r").unwrap(),
-            node: NodeName::new("n").unwrap(),
-            zone: None,
-            weight: 1,
-            http: None,
-            partitions: PartitionCount::DEFAULT,
-            key_hash: Default::default(),
-            created_with: Default::default(),
-            timing: Timing::for_lease(Duration::from_secs(3)),
-            service,
-            store: Arc::new(MemStore::new(1)),
-            heartbeat_store: Arc::new(MemStore::new(1)),
-            bus: Arc::new(MemSwitch::new(1).bus()),
-            connected: tokio::sync::watch::channel(true).1,
-            clock: Arc::new(ManualClock::default()),
-            process: Process::real(),
-            chance: RandomSource::real(),
-            limits: Default::default(),
-            observer: Arc::new(crate::rpc::server::Unobserved),
-            staging_bytes: 0,
-            copying: Default::default(),
-            returning: Default::default(),
-            queries: Vec::new(),
-        }
-    }
-
     /// Saves `chunks` in generation `saved_in`, and returns those that a node in generation 1 loads.
     fn save_and_load(chunks: &[&'static str], saved_in: u64) -> Result<Vec<Bytes>, FileError> {
         let service = Arc::new(ChunkList(Mutex::new(chunks.iter().copied().map(Bytes::from).collect())));
-        let parts = parts(service.clone());
+        let parts = NodeParts::in_memory(service.clone());
         let folder = tempfile::tempdir().unwrap();
 
         let [saved, current] = [saved_in, 1].map(|generation| RingShape {
@@ -519,7 +505,12 @@ mod tests {
 
         let dir = DataDir::try_lock(&parts, folder.path())?.unwrap();
         let writer = SnapshotWriter { incarnation: Uuid::nil(), dir: &dir, parts: &parts, shape: &saved };
-        let meta = SnapshotMeta { promised: Epoch::new(1), at: Version::default(), replay_from: None };
+        let meta = SnapshotMeta {
+            promised: Epoch::new(1),
+            at: Version::default(),
+            replay_from: None,
+            is_from_earlier_boot: false,
+        };
         let staged = writer.stage(PARTITION, &meta, None)?.unwrap();
         let bounds = replica_bounds(&parts.timing, Duration::ZERO, 65_536, parts.partitions);
 

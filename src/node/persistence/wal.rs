@@ -46,8 +46,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
 use super::durability::DurabilityState;
+use super::fallback::{self, Fallback, Fallbacks};
 use super::files::{DataDir, FileKind, at, create_private};
 use super::inspection::Inventory;
+use super::rebooted::RebootedReplicas;
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::RingShape;
 use crate::replica::ReplicatedChange;
@@ -160,6 +162,8 @@ pub(in crate::node) struct Wal {
     pub(super) inventory: Mutex<Inventory>,
     pub(super) warning_throttle: Throttle,
     pub(super) alert: PersistenceAlert,
+    /// Empty unless the service is stateful.
+    pub(in crate::node) rebooted: RebootedReplicas,
 }
 
 /// The mutable state of a [`Wal`].
@@ -196,6 +200,7 @@ pub(super) struct WalState {
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
     pub(super) checkpointing: Option<PartitionId>,
     pub(super) durability: DurabilityState,
+    pub(super) fallbacks: Fallbacks,
 }
 
 impl WalState {
@@ -305,6 +310,14 @@ impl Wal {
         // are checkpointed, the next process then knows that it has less than other nodes expect.
         unsaved.into_iter().for_each(|partition| self.log_full_sync_started(partition));
         dropped.into_iter().for_each(|partition| self.log_dropped(partition));
+
+        // Files that do not name this incarnation are outdated from its first heartbeat on.
+        self.sync_wanted.notify_one();
+    }
+
+    pub(super) fn shape(&self) -> RingShape {
+        let WalHeader { ring: nonce, generation, partitions, key_hash, .. } = self.state().header;
+        RingShape { nonce, generation, partitions, key_hash }
     }
 
     /// Logs writes to one partition, in order. Returns the ticket to pass to [`Wal::written`].
@@ -330,6 +343,11 @@ impl Wal {
         let mut state = self.state();
         state.checkpointing.take_if(|current| *current == partition);
         state.recoverable.remove(&partition);
+
+        if let Some(fallback @ (Fallback::Wanted | Fallback::Current(_))) = state.fallbacks.get_mut(&partition) {
+            *fallback = Fallback::Needed;
+        }
+
         self.append(&mut state, record);
         drop(state);
 
@@ -522,6 +540,7 @@ impl Wal {
             outdated_checkpoints: BTreeSet::new(),
             checkpointing: None,
             durability: DurabilityState::default(),
+            fallbacks: fallback::list(&dir)?,
         };
 
         Ok(Self {
@@ -543,6 +562,7 @@ impl Wal {
             inventory: Mutex::default(),
             warning_throttle: Throttle::new(WARNING_INTERVAL),
             alert,
+            rebooted: RebootedReplicas::default(),
         })
     }
 

@@ -16,8 +16,9 @@ use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::step_queue::StepQueue;
 use super::traces::HEADERS_MAX_BYTES;
 use super::wire::{
-    DurabilityResponse, RefillMessage, RefillResponse, WireResponse, decode_durability_response, decode_group_response,
-    decode_refill_response, decode_response, disk_sync_request, encode_durability, encode_group, encode_refill,
+    DurabilityResponse, RecoveryRequest, RecoveryResponse, RefillMessage, RefillResponse, WireResponse,
+    decode_durability_response, decode_group_response, decode_recovery_response, decode_refill_response,
+    decode_response, disk_sync_request, encode_durability, encode_group, encode_recovery, encode_refill,
     encode_request,
 };
 use crate::node::events::EventSender;
@@ -37,6 +38,8 @@ pub(super) struct ReplicationContext {
     pub(super) ring: RingName,
     pub(super) bus: Arc<dyn Bus>,
     pub(super) service: Arc<dyn Service>,
+    /// Whether the service is stateful, so that its replicas may be the only copies of its data.
+    pub(super) has_state: bool,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) events: EventSender,
@@ -163,6 +166,16 @@ impl ReplicationContext {
     ) -> Result<RefillResponse, ReplicationFailure> {
         let link = self.peers.to(to, self.clock.now());
         self.exchange(to, &link, encode_refill(message), Headers::new(), decode_refill_response).await
+    }
+
+    /// Waits for the response until the request is known to be lost.
+    pub(super) async fn request_recovery(
+        &self,
+        to: &NodeId,
+        request: RecoveryRequest,
+    ) -> Result<RecoveryResponse, ReplicationFailure> {
+        let link = self.peers.to(to, self.clock.now());
+        self.exchange(to, &link, encode_recovery(&request), Headers::new(), decode_recovery_response).await
     }
 
     fn subject_of(&self, peer: &NodeId) -> String {

@@ -42,6 +42,8 @@ pub(super) struct DurableLog {
     logged_sequence: AtomicU64,
     /// Each member, with the last version that it has confirmed. Retained when the grant ends.
     members: Mutex<BTreeMap<NodeId, Option<Version>>>,
+    /// The same for the nodes that `saved_by` waits for.
+    joining: Mutex<BTreeMap<NodeId, Option<Version>>>,
     changed: Notify,
 }
 
@@ -50,11 +52,24 @@ impl DurableLog {
         let members = Mutex::new(BTreeMap::from([(syncs.me.clone(), None)]));
         let logged_sequence = AtomicU64::new(0);
 
-        Arc::new(Self { syncs, partition, epoch, inherited, logged_sequence, members, changed: Notify::new() })
+        Arc::new(Self {
+            syncs,
+            partition,
+            epoch,
+            inherited,
+            logged_sequence,
+            members,
+            joining: Mutex::default(),
+            changed: Notify::new(),
+        })
     }
 
     fn members(&self) -> MutexGuard<'_, BTreeMap<NodeId, Option<Version>>> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn joining(&self) -> MutexGuard<'_, BTreeMap<NodeId, Option<Version>>> {
+        self.joining.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn set_followers(&self, followers: &BTreeSet<&NodeId>) {
@@ -85,6 +100,10 @@ impl DurableLog {
             0 => Some(self.inherited),
             sequence => Some(Version { epoch: self.epoch, sequence }),
         }
+    }
+
+    pub(super) fn is_own(&self, node: &NodeId) -> bool {
+        *node == self.syncs.me
     }
 
     /// Whether the ring's service relies on durable writes.
@@ -118,20 +137,54 @@ impl DurableLog {
         }
     }
 
+    /// Waits until a node that is about to become a member has confirmed `version`, or turns out to have a failing log.
+    /// Returns `false` if the node is no longer wanted first.
+    pub(super) async fn saved_by(
+        self: &Arc<Self>,
+        node: &NodeId,
+        version: Version,
+        is_wanted: impl Fn() -> bool,
+    ) -> bool {
+        // An earlier confirmation may concern a replica that has been erased since.
+        self.joining().insert(node.clone(), None);
+
+        let is_saved = loop {
+            let changed = self.changed.notified();
+            let confirmed = *self.joining().entry(node.clone()).or_default();
+
+            if !is_wanted() {
+                break false;
+            }
+
+            if confirmed >= Some(version) || self.syncs.problem_of(node).is_some() {
+                break true;
+            }
+
+            self.syncs.enqueue(node.clone(), self, version);
+            let _ = tokio::time::timeout(RETRY_DELAY, changed).await;
+        };
+
+        self.joining().remove(node);
+        is_saved
+    }
+
     fn pending_members(&self, version: Version) -> Vec<NodeId> {
         let members = self.members();
         members.iter().filter(|(_, confirmed)| **confirmed < Some(version)).map(|(node, _)| node.clone()).collect()
     }
 
-    /// Also true of a node that is not a member.
+    /// Also true of a node that is neither a member nor joining.
     fn has_confirmed(&self, node: &NodeId, version: Version) -> bool {
-        self.members().get(node).is_none_or(|confirmed| *confirmed >= Some(version))
+        let covers = |confirmed: &Option<Version>| *confirmed >= Some(version);
+        let as_member = self.members().get(node).is_none_or(covers);
+
+        as_member && self.joining().get(node).is_none_or(covers)
     }
 
     fn confirm(&self, node: &NodeId, version: Version) {
-        if let Some(confirmed) = self.members().get_mut(node) {
-            *confirmed = (*confirmed).max(Some(version));
-        }
+        let raise = |confirmed: &mut Option<Version>| *confirmed = (*confirmed).max(Some(version));
+        self.members().get_mut(node).map(raise);
+        self.joining().get_mut(node).map(raise);
 
         self.changed.notify_waiters();
     }

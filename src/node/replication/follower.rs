@@ -27,6 +27,12 @@ impl ReplicaManager {
     pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: ReplicationRequest) -> WireResponse {
         let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
         let is_sync_end = matches!(request, ReplicationRequest::CopyEnd { .. });
+
+        // A takeover without `RecoveryTerms` does not compare clocks.
+        if let ReplicationRequest::Promise { epoch } = request {
+            self.trust_owner(partition, epoch);
+        }
+
         let response = self.respond(partition, request);
 
         let shortage = match &response {
@@ -149,6 +155,10 @@ impl ReplicaManager {
 
         let ReplicaSlot::Follows(follower) = &mut *slot else { return ReplicationResponse::Elsewhere { at: None } };
 
+        if let Some(response) = self.demand_full_sync(partition, follower, &request) {
+            return response;
+        }
+
         let (operations, response) = follower.handle(self.clock.now(), request);
         self.context.log_budget.set_follower_bytes(partition, follower.memory_bytes(), self.context.service.as_ref());
 
@@ -172,7 +182,12 @@ impl ReplicaManager {
             match operation {
                 Apply::Clear => {
                     self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
-                    self.inherited().remove(&partition);
+
+                    let is_superseded = self.rebooted().is_some_and(|rebooted| rebooted.remove(partition));
+                    if !is_superseded {
+                        self.inherited().remove(&partition);
+                    }
+
                     self.service.clear(partition);
 
                     if let Some(wal) = &self.wal {

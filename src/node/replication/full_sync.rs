@@ -13,11 +13,12 @@ use futures::{StreamExt, TryStreamExt};
 use super::context::ReplicationContext;
 use super::leader::LeaderHandle;
 use super::progress::FullSyncProgress;
-use super::wire::WireResponse;
+use super::wire::{RecoveryRequest, RecoveryResponse, WireResponse};
 use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::ring::{Event, FailureKind, SNAPSHOT_FAILED, StepFailure};
 use crate::service::ServiceError;
+use crate::types::guard::{Guard, holds};
 use crate::types::{Backoff, ErrorCode, NodeId, Throttle, Time, Version};
 
 /// Upper bound on the message overhead of a chunk.
@@ -27,6 +28,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// Backoff range for probing an unresponsive peer.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Interval between the requests to a peer that is saving its replica.
+const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -163,7 +166,36 @@ impl FullSyncSender<'_> {
         acknowledged.try_buffered(window).try_fold(0_u32, |count, ()| async move { Ok(count + 1) }).await
     }
 
+    /// While the in-sync set is too small, the peer may be eligible, so it saves its replica before that is erased. A
+    /// disk that takes too long is not waited for, because the partition serves nothing meanwhile.
+    async fn secure_fallback(&self) -> Result<(), ReplicationFailure> {
+        let is_needed = || {
+            let replicas = self.leader.committed_replicas();
+            self.leader.guards_against_bad_disk() && !replicas.suffice_for(replicas.consistency)
+        };
+
+        if !self.context.has_state || !holds(Guard::FallbackBeforeSync) {
+            return Ok(());
+        }
+
+        let started_at = self.now();
+        let request = RecoveryRequest::SaveFallback { partition: self.leader.partition() };
+
+        while is_needed() && self.now().since(started_at) < STALLED_AFTER {
+            self.tail()?;
+
+            if self.context.request_recovery(self.to, request).await == Ok(RecoveryResponse::Saved) {
+                break;
+            }
+
+            tokio::time::sleep(FALLBACK_POLL_INTERVAL).await;
+        }
+
+        Ok(())
+    }
+
     async fn run(&self) -> Result<(), ReplicationFailure> {
+        self.secure_fallback().await?;
         expect_accepted(self.send(|| self.begin()).await?.response)?;
         let chunks = self.send_all().await?;
         let epoch = self.leader.epoch();

@@ -58,6 +58,7 @@ pub(super) struct PendingReplicaSet {
 /// The replicas of all partitions during one incarnation.
 pub(in crate::node) struct ReplicaManager {
     pub(super) me: NodeId,
+    pub(super) parts: Arc<NodeParts>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) service: Arc<dyn Service>,
     pub(super) supervisor: Supervisor,
@@ -75,8 +76,10 @@ pub(in crate::node) struct ReplicaManager {
     /// Replicas restored from disk that no owner has since updated or left out of its claim. They are the last resort
     /// if no other replica survives.
     pub(super) restored: Mutex<BTreeSet<PartitionId>>,
-    /// Replicas that this incarnation started with and has not cleared since.
+    /// Replicas that this incarnation started with, and whose writes it still has or knows the ring to have.
     pub(super) inherited: Mutex<BTreeSet<PartitionId>>,
+    /// Replicas that were loaded from a fallback and have not been in sync since, with the epoch of that takeover.
+    pub(super) from_fallback: Mutex<BTreeMap<PartitionId, Epoch>>,
     /// The write-ahead log, if enabled.
     pub(super) wal: Option<Arc<Wal>>,
     /// Present if `wal` is.
@@ -98,7 +101,7 @@ pub(in crate::node) enum InitialState {
 impl ReplicaManager {
     /// Starts with the retained replicas. All other partitions are empty.
     pub(in crate::node) fn new(
-        parts: &NodeParts,
+        parts: &Arc<NodeParts>,
         me: NodeId,
         partitions: PartitionCount,
         supervisor: Supervisor,
@@ -119,6 +122,7 @@ impl ReplicaManager {
             ring: parts.ring.clone(),
             bus: Arc::clone(&parts.bus),
             service: Arc::clone(&parts.service),
+            has_state: parts.service.exclusive_kind().is_some(),
             clock: Arc::clone(&parts.clock),
             inputs,
             events,
@@ -148,6 +152,7 @@ impl ReplicaManager {
 
         Arc::new(Self {
             me,
+            parts: Arc::clone(parts),
             clock: Arc::clone(&parts.clock),
             service: Arc::clone(&parts.service),
             supervisor,
@@ -160,6 +165,7 @@ impl ReplicaManager {
             pending_sets: Mutex::default(),
             restored: Mutex::new(restored),
             inherited,
+            from_fallback: Mutex::default(),
             wal,
             disk_syncs,
             facts,
@@ -232,6 +238,8 @@ impl ReplicaManager {
         };
 
         self.restored().remove(&partition);
+        self.rebooted().inspect(|rebooted| _ = rebooted.remove(partition));
+
         let previous_slot = std::mem::replace(&mut *slot, ReplicaSlot::follows(Follower::new(epoch, self.bounds)));
         let leader = match (initial_state, previous_slot) {
             (InitialState::None | InitialState::Transferred, previous_slot) => {
@@ -308,6 +316,7 @@ impl ReplicaManager {
     /// before a full sync.
     pub(super) fn clear(&self, partition: PartitionId) {
         self.inherited().remove(&partition);
+        self.rebooted().inspect(|rebooted| _ = rebooted.remove(partition));
 
         if let Err(error) = catch_panic_sync(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
@@ -440,6 +449,10 @@ impl ReplicaManager {
 
         end_if_leading(std::mem::replace(slot, ReplicaSlot::follows(emptied)));
         self.clear(partition);
+
+        if let Some(wal) = &self.wal {
+            wal.discard_fallback(partition);
+        }
     }
 
     /// Whether the local replica is consistent and exactly at `version`.

@@ -12,6 +12,7 @@
 //! every member has it. A follower *promises* an epoch by rejecting all earlier ones from then on. The *tail* is the
 //! version of the leader's last write.
 
+mod answers;
 mod context;
 mod disk_sync;
 mod flow;
@@ -24,6 +25,7 @@ mod progress;
 mod rate_limit;
 mod read_reports;
 mod reads;
+mod recovery;
 mod refill;
 mod replicator;
 mod ring_facts;
@@ -43,10 +45,10 @@ pub(super) use manager::{InitialState, ReplicaManager};
 pub(super) use progress::{FullSyncProgress, MemoryShortage};
 pub(super) use reads::ReplicaReads;
 pub(super) use refill::{handle_refill, run_refill};
-pub(super) use takeover::recover;
+pub(super) use takeover::{TakeoverError, recover};
 pub(super) use traces::replica_spans;
 pub(super) use unassigned::DropDecision;
 pub(super) use wire::{
-    HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_refill, encode_response,
-    is_disk_sync_request,
+    HandoffHeader, RecoveryRequest, ReplicationMessage, decode_message, encode_group_response, encode_refill,
+    encode_response, is_disk_sync_request,
 };

@@ -21,7 +21,7 @@ use super::ring_facts::RingFacts;
 use super::wire::append_bytes;
 use crate::node::base::{Supervisor, catch_panic};
 use crate::replica::{LeaderReport, ReplicationFailure, ReplicationRequest, ReplicationResponse, SendKind};
-use crate::ring::io::Input;
+use crate::ring::io::{Input, OpId};
 use crate::rpc::Headers;
 use crate::types::{DeliveryRate, NodeId, PartitionId, Time};
 
@@ -173,7 +173,13 @@ impl Replicator {
             self.context.log_budget.update(&leader, self.context.service.as_ref());
         }
 
+        let awaits_disks = || self.context.has_state && leader.guards_against_bad_disk();
+
         self.inputs.extend(reports.into_iter().filter_map(|report| match report {
+            (LeaderReport::CaughtUp(node), Some(op)) if awaits_disks() => {
+                self.supervisor.spawn(report_once_saved(Arc::clone(&self.context), Arc::clone(&leader), node, op));
+                None
+            }
             (LeaderReport::CaughtUp(node), Some(op)) => Some(Input::CaughtUp { partition, epoch, node, op }),
             (LeaderReport::Silent(node), Some(_)) => {
                 let needs_full_sync = leader.member_needs_full_sync(&node);
@@ -284,6 +290,15 @@ impl Replicator {
 impl Drop for Replicator {
     fn drop(&mut self) {
         self.context.steps.close();
+    }
+}
+
+/// A member without a snapshot would return from a crash without data, and so count as the one bad disk.
+async fn report_once_saved(context: Arc<ReplicationContext>, leader: Arc<LeaderHandle>, node: NodeId, op: OpId) {
+    // The state machine removes a learner that has died.
+    if leader.wait_until_saved(&node, || true).await {
+        let input = Input::CaughtUp { partition: leader.partition(), epoch: leader.epoch(), node, op };
+        let _ = context.inputs.send(input).await;
     }
 }
 

@@ -23,7 +23,7 @@ use super::wire::{
     encode_response, is_disk_sync_request,
 };
 use crate::cache::{CacheConfig, CacheService};
-use crate::node::base::{Supervisor, replica_bounds};
+use crate::node::base::{NodeParts, Supervisor, replica_bounds};
 use crate::node::events::EventSender;
 use crate::node::persistence::Wal;
 use crate::replica::{
@@ -106,10 +106,12 @@ fn node_with(
         catch_up_bytes: AtomicU64::new(0),
         steps: Arc::default(),
         log_budget: LogBudget::new(0),
+        has_state: false,
     };
 
     let node = ReplicaManager {
         me: id("me"),
+        parts: Arc::new(NodeParts::in_memory(service.clone())),
         clock,
         service,
         supervisor,
@@ -122,6 +124,7 @@ fn node_with(
         pending_sets: Mutex::default(),
         restored: Mutex::default(),
         inherited: Mutex::default(),
+        from_fallback: Mutex::default(),
         wal: None,
         disk_syncs: None,
         facts: Arc::default(),
@@ -366,7 +369,7 @@ async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
 async fn data_survives_epochs_in_which_on_own_failed() {
     let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: 1000, node: id("me").node };
     let cache = Arc::new(CacheService::new(config, Arc::new(ManualClock::default())));
-    let node = node(cache.clone());
+    let node = Arc::new(node(cache.clone()));
 
     let with_log = |epoch| {
         let leader = node.leader(PARTITION, Epoch::new(epoch)).unwrap();
@@ -390,7 +393,7 @@ async fn data_survives_epochs_in_which_on_own_failed() {
     node.lead(&grant(2), InitialState::Replica).unwrap();
 
     for epoch in [3, 4] {
-        assert_eq!(recover(&node, &grant(epoch), vec![id("me")]).await, Ok(vec![id("me")]));
+        assert_eq!(recover(&node, &grant(epoch), vec![id("me")], None).await, Ok(vec![id("me")]));
     }
 
     assert_eq!(replica_version(&node), Some(version(1, 1)), "the replica still has the write");
@@ -655,7 +658,9 @@ impl LinkFixture {
             let appends = match decode_message(&message.payload, Time::ZERO).unwrap() {
                 ReplicationMessage::Single(partition, request) => vec![(partition, request)],
                 ReplicationMessage::Group(appends) => appends,
-                ReplicationMessage::Durability(_) | ReplicationMessage::Refill(_) => panic!("expected appends"),
+                ReplicationMessage::Durability(_) | ReplicationMessage::Refill(_) | ReplicationMessage::Recovery(_) => {
+                    panic!("expected appends")
+                }
             };
 
             let last_version = |(partition, request): (PartitionId, _)| match request {

@@ -25,6 +25,8 @@ const GROUP: PartitionId = PartitionId::new(u16::MAX);
 const DURABILITY: PartitionId = PartitionId::new(u16::MAX - 2);
 /// The partition in the header of a refill's message and of its reply.
 const REFILL: PartitionId = PartitionId::new(u16::MAX - 3);
+/// The partition in the header of a recovery request and of its reply.
+const RECOVERY: PartitionId = PartitionId::new(u16::MAX - 4);
 /// Upper bound on the bytes of an append apart from its changes, and on those of its response.
 const APPEND_OVERHEAD_BYTES: usize = 192;
 
@@ -36,6 +38,30 @@ pub(in crate::node) enum ReplicationMessage {
     /// Asks the receiver to make its replicas durable up to these versions.
     Durability(Vec<(PartitionId, Version)>),
     Refill(RefillMessage),
+    Recovery(RecoveryRequest),
+}
+
+/// A request to a member with `Capability::DiskRecovery`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) enum RecoveryRequest {
+    /// Like `ReplicationRequest::Promise`, but the receiver loads its fallback if it has no other replica.
+    /// `has_rebooted` says that the sender's replica is from an earlier boot.
+    Promise { partition: PartitionId, epoch: Epoch, has_rebooted: bool },
+    /// The receiver is about to get a full sync, and is to save its replica first.
+    SaveFallback { partition: PartitionId },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum RecoveryResponse {
+    /// `version` is `None` if the receiver has no replica.
+    Promised {
+        version: Option<Version>,
+        has_rebooted: bool,
+        is_from_fallback: bool,
+    },
+    Saved,
+    /// The request is not done. It may succeed later.
+    NotDone,
 }
 
 /// A message of a refill. It is not sent to a member that is known to lack `Capability::Refills`.
@@ -196,6 +222,16 @@ pub(super) fn decode_refill_response(message: &Bytes) -> Result<RefillResponse, 
     Ok(postcard::take_from_bytes(&payload).map_err(malformed)?.0)
 }
 
+/// Encodes a recovery request or its response.
+pub(super) fn encode_recovery(content: &impl Serialize) -> Result<Bytes, EnvelopeError> {
+    Ok(postcard::to_io(content, start_message(RECOVERY, 0)?).map_err(malformed)?.into())
+}
+
+pub(super) fn decode_recovery_response(message: &Bytes) -> Result<RecoveryResponse, EnvelopeError> {
+    let (ReplicationHeader { .. }, payload) = open(message)?;
+    Ok(postcard::take_from_bytes(&payload).map_err(malformed)?.0)
+}
+
 fn not_an_append() -> EnvelopeError {
     EnvelopeError::Malformed("a group may contain only appends".to_owned())
 }
@@ -263,6 +299,10 @@ pub(in crate::node) fn decode_message(message: &Bytes, now: Time) -> Result<Repl
 
     if partition == REFILL {
         return Ok(ReplicationMessage::Refill(postcard::take_from_bytes(&payload).map_err(malformed)?.0));
+    }
+
+    if partition == RECOVERY {
+        return Ok(ReplicationMessage::Recovery(postcard::take_from_bytes(&payload).map_err(malformed)?.0));
     }
 
     if partition == DURABILITY {
@@ -408,6 +448,34 @@ mod tests {
             if let Ok(ReplicationMessage::Group(appends)) = decode_message(&message.into(), Time::ZERO) {
                 assert!(appends.iter().all(|(_, request)| matches!(request, ReplicationRequest::Append { .. })));
             }
+        }
+    }
+
+    #[test]
+    fn the_encoding_of_recovery_messages_is_stable() {
+        let partition = PartitionId::new(3);
+        let header = &b"\x01\x03\x00\xfb\xff\x03"[..];
+
+        let promise = RecoveryRequest::Promise { partition, epoch: Epoch::new(2), has_rebooted: true };
+        let save = RecoveryRequest::SaveFallback { partition };
+        for (request, body) in [(promise, &b"\x00\x03\x02\x01"[..]), (save, b"\x01\x03")] {
+            let message = encode_recovery(&request).unwrap();
+
+            assert_eq!(message, [header, body].concat());
+            assert_eq!(decode_message(&message, Time::ZERO), Ok(ReplicationMessage::Recovery(request)));
+        }
+
+        let version = Some(Version { epoch: Epoch::new(2), sequence: 7 });
+        let promised = RecoveryResponse::Promised { version, has_rebooted: false, is_from_fallback: true };
+        for (response, body) in [
+            (promised, &b"\x00\x01\x02\x07\x00\x01"[..]),
+            (RecoveryResponse::Saved, b"\x01"),
+            (RecoveryResponse::NotDone, b"\x02"),
+        ] {
+            let message = encode_recovery(&response).unwrap();
+
+            assert_eq!(message, [header, body].concat());
+            assert_eq!(decode_recovery_response(&message), Ok(response));
         }
     }
 

@@ -5,9 +5,9 @@ use super::coordinator::{self, failure_detector, gc, planning};
 use super::generation::restore;
 use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
-use super::partition::{self, followers, handoff, hooks, recovery, refill, replica_set};
+use super::partition::{self, eligibility, followers, handoff, hooks, recovery, refill, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
-use crate::coord::{CasError, Key, Record, Revision, Update};
+use crate::coord::{CasError, ExtendedUpdate, Key, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::failure::StepFailure;
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
@@ -66,15 +66,16 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::RingChange(update) => apply_update(state, update),
         Input::LeaseSnapshot { all, leases } => {
             failure_detector::forget_removed_leases(state, all, &leases);
-            leases.into_iter().for_each(|update| apply_update(state, update));
+            leases.into_iter().for_each(|update| apply_update(state, update.into()));
             state.leases_seen = true;
             state.coordination.all_leases_seen |= all;
         }
-        Input::LeaseChange(update) => apply_update(state, update),
+        Input::LeaseChange(update) => apply_update(state, update.into()),
         Input::Cas { op, result } => cas_done(state, op, result),
         // A node that is giving up its lease starts and hands off nothing more.
         Input::Hook { .. } | Input::Idle { .. } | Input::Transferred { .. } if state.is_giving_up() => {}
         Input::Recovered { partition, epoch, result } => recovery::handle_result(state, partition, epoch, result),
+        Input::RecoveryYielded { partition, epoch, cause } => recovery::give_way(state, partition, epoch, cause),
         // This node began to receive a full sync, so it must check again whether that replica is wanted here.
         Input::CopyBegun { partition } => replica_set::full_sync_begun(state, partition),
         Input::CaughtUp { partition, epoch, node, op } => followers::caught_up(state, partition, epoch, &node, op),
@@ -117,7 +118,8 @@ fn handle_input(state: &mut MachineState, input: Input) {
     }
 }
 
-fn apply_update(state: &mut MachineState, update: Update) {
+fn apply_update(state: &mut MachineState, extended: ExtendedUpdate) {
+    let ExtendedUpdate { update, extension } = extended;
     let Update { key, revision, record } = update;
     if let Record::Meta(meta) = &record {
         if meta.generation != state.identity.generation {
@@ -146,7 +148,12 @@ fn apply_update(state: &mut MachineState, update: Update) {
     let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
 
-    if !state.view.apply(key, revision, record) {
+    let is_new = match (key, record) {
+        (Key::Own(partition), Record::Own(claim)) => state.view.apply_claim(partition, revision, claim, extension),
+        (key, record) => state.view.apply(key, revision, record),
+    };
+
+    if !is_new {
         return;
     }
 
@@ -154,8 +161,9 @@ fn apply_update(state: &mut MachineState, update: Update) {
         config_changed(state);
     }
 
-    let has_memory_changed = member.map(|node| state.view.memory_of(&node)) != memory_before;
-    let may_change_successors = has_memory_changed && awaits_successors(state);
+    let has_memory_changed = member.as_ref().map(|node| state.view.memory_of(node)) != memory_before;
+    let may_be_answer = member.is_some() && eligibility::has_capability(state, &state.identity.node);
+    let may_change_successors = (has_memory_changed || may_be_answer) && awaits_successors(state);
 
     // Partitions may be waiting for that node's files, for its return, or for it to take over.
     if (is_forgotten && state.identity.replicates) || is_awaited_successor || may_change_successors {

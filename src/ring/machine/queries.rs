@@ -13,7 +13,9 @@ use crate::coord::{ClaimState, LeaseState, Member, MemberState, PlanRecord, Revi
 use crate::ring::io::RefillRequest;
 use crate::ring::lease::OwnLease;
 use crate::ring::metadata_backup::MetadataBackup;
-use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
+use crate::ring::report::{
+    CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, PartitionWait, WaitReport,
+};
 use crate::ring::settings::{Identity, PreviousMembership};
 use crate::ring::view::{Revisioned, View};
 use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
@@ -41,7 +43,7 @@ impl Machine {
         MachineReport {
             partitions: partitions.ids().map(|partition| partition_report(&self.state, partition)).collect(),
             copies: partitions.ids().map(|partition| self.copies_report(partition)).collect(),
-            waits: takeover::all_waits(&self.state),
+            waits: self.all_waits(),
             places_kept: reservations::reports(&self.state),
             moves: move_reports(&self.state),
             ..self.brief_report()
@@ -82,13 +84,23 @@ impl Machine {
 
     /// Reports the wait of each partition whose replicas are all lost.
     pub fn all_waits(&self) -> Vec<(PartitionId, WaitReport)> {
+        let waits = self.partition_waits().into_iter();
+        waits.filter_map(|(partition, wait)| Some((partition, wait.into_loss()?))).collect()
+    }
+
+    /// Reports the wait of each partition that cannot be taken over, even if some replica survives.
+    pub(crate) fn partition_waits(&self) -> Vec<(PartitionId, PartitionWait)> {
         takeover::all_waits(&self.state)
+    }
+
+    pub(crate) fn partition_wait(&self, partition: PartitionId) -> Option<PartitionWait> {
+        takeover::wait_of(&self.state, partition)
     }
 
     /// The event that an ownerless partition awaits, if its claim has no replica left. Applies whichever node is to
     /// start it.
     pub fn waits(&self, partition: PartitionId) -> Option<WaitReport> {
-        takeover::wait_report(&self.state, partition)
+        self.partition_wait(partition)?.into_loss()
     }
 
     /// The state that the next incarnation needs from this one and its predecessors.
@@ -418,11 +430,19 @@ impl Machine {
         self.state.restoring.has_outdated_files
     }
 
+    /// Whether a held claim of `epoch` or later has this incarnation in its in-sync set.
+    pub(crate) fn is_in_sync_since(&self, partition: PartitionId, epoch: Epoch) -> bool {
+        let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
+        let held = claim.filter(|claim| claim.state == ClaimState::Held && claim.epoch >= epoch);
+
+        held.is_some_and(|claim| claim.replicas.iter().any(|id| self.state.is_me(id)))
+    }
+
     /// Whether the partition has a claim that names no incarnation of this node.
     pub(crate) fn claim_omits_me(&self, partition: PartitionId) -> bool {
         let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
         claim.is_some_and(|claim| {
-            claim.replicas.iter().chain([&claim.owner]).all(|id| id.node != self.state.identity.node)
+            self.state.view.listed(partition).chain([&claim.owner]).all(|id| id.node != self.state.identity.node)
         })
     }
 }

@@ -13,6 +13,7 @@ mod handoff;
 mod harness;
 mod invariants;
 mod lease;
+mod listed;
 mod operators;
 mod pacing;
 mod recovery;

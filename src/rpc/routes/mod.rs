@@ -12,6 +12,6 @@ mod table;
 pub(super) use latency::LatencyTracker;
 pub(super) use link::{LinkDenial, LinkIo};
 pub(super) use link_state::Demand;
-pub(crate) use table::Loss;
 pub(super) use table::PreparedRoute;
+pub(crate) use table::{Loss, LossEnd};
 pub use table::{Route, RouteChanges, RouteTable};

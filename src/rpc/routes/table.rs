@@ -71,27 +71,40 @@ impl PreparedRoute {
     }
 }
 
-/// A partition that is unavailable because all its replicas are lost.
+/// A partition that is unavailable because all its replicas are lost, or may be old.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Loss {
     /// The nodes that held the replicas, formatted for messages.
     pub(crate) nodes: String,
-    /// When the partition starts empty; `None` if an operator must accept the loss first.
-    pub(crate) starts_empty_at: Option<Time>,
+    pub(crate) end: LossEnd,
+}
+
+/// The event that makes the partition available again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LossEnd {
+    EmptyStart(Time),
+    /// A node returns, or an operator accepts the loss.
+    Acceptance,
+    /// A second node returns, or an operator forgets it.
+    SecondNode,
 }
 
 impl Loss {
     /// The error message for callers.
     fn reason(&self, now: Time) -> String {
-        let Self { nodes, starts_empty_at: until } = self;
-        match until {
-            Some(until) => {
+        let Self { nodes, end } = self;
+        match end {
+            LossEnd::EmptyStart(until) => {
                 format!(
                     "all replicas are lost (they were on {nodes}) and the partition starts empty in {} s",
                     until.since(now).as_secs() + 1
                 )
             }
-            None => format!(
+            LossEnd::SecondNode => format!(
+                "the partition waits for a second node that has a replica ({nodes}): start that node with its data \
+                 directory, or if the data is gone, follow the advice of 'nats-ring status'"
+            ),
+            LossEnd::Acceptance => format!(
                 "the partition waits for a stopped node that has a replica ({nodes}): start that node with its data \
                  directory, or if the data is gone, run 'nats-ring on-loss accept'"
             ),
@@ -284,7 +297,9 @@ impl RouteTable {
 
         let lost = self.shared.lost.read().unwrap_or_else(PoisonError::into_inner);
         let loss = lost.get(&partition)?;
-        loss.starts_empty_at.is_none_or(|until| until > deadline).then(|| loss.reason(now))
+        let ends_in_time = matches!(loss.end, LossEnd::EmptyStart(at) if at <= deadline);
+
+        (!ends_in_time).then(|| loss.reason(now))
     }
 
     /// The epoch of every partition that has an owner.
@@ -338,7 +353,10 @@ mod tests {
         let accepted = PartitionId::new(2);
         let healthy = PartitionId::new(3);
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let loss = |until| Loss { nodes: "a and b".to_owned(), starts_empty_at: until };
+        let loss = |until: Option<Time>| Loss {
+            nodes: "a and b".to_owned(),
+            end: until.map_or(LossEnd::Acceptance, LossEnd::EmptyStart),
+        };
 
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));
         let reason = |partition, deadline| table.loss_reason(partition, at(2), at(deadline));

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{NodeName, PartitionId, SharedSort};
+use crate::types::{NodeName, PartitionId, RingName, SharedSort};
 
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -55,11 +55,11 @@ pub enum LossWaitKind {
     /// The time when the old in-sync set, which may only be isolated, can no longer serve. The partition then starts
     /// empty automatically.
     EmptyStart,
-    /// An operator's acceptance of the loss. There is no timeout.
+    /// The return of a node with a replica, or an operator's acceptance that its data is lost.
     Acceptance,
 }
 
-/// Why a partition that has lost all its replicas has no owner yet.
+/// Why a partition whose replicas are all lost, or may be old, has no owner yet.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LossWait {
     /// The awaited event.
@@ -88,6 +88,18 @@ impl LossWait {
         let hint =
             "start those nodes with their files, or run 'nats-ring on-loss accept' to give up their data".to_owned();
         Self { what: LossWaitKind::Acceptance, lost, remaining_seconds: None, hint }
+    }
+
+    /// A wait for any one of the `awaited` nodes, because the files of the only node that is back may be old.
+    pub(crate) fn until_second_node(ring: &RingName, awaited: Vec<NodeName>, remaining_seconds: Option<f64>) -> Self {
+        let example = awaited.first().map_or("NODE", NodeName::as_str);
+        let hint = format!(
+            "the files of the one node that is back may be old, so start one of these nodes too; if a node's data is \
+             gone for good, forget that node, as in '{}'",
+            ring.command(format_args!("forget {example}"))
+        );
+
+        Self { what: LossWaitKind::Acceptance, lost: awaited, remaining_seconds, hint }
     }
 }
 

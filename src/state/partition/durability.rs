@@ -78,11 +78,18 @@ pub(in crate::state) fn commit_wait(
     }
 
     let replicated = log.committed(version);
+    let synced = synced.map(|synced| (synced, grant.clone()));
     let ownership_ended = move |error: NotCommitted| uncommitted_error(is_read, &error.to_string());
 
     Some(Box::pin(async move {
-        if let Some(synced) = synced {
+        if let Some((synced, grant)) = synced {
             synced.await.map_err(ownership_ended)?;
+
+            // The wait also ends if a member leaves without having synced, although it had the change.
+            let replicas = grant.log().map(|log| log.copies());
+            if let Some(replicas) = replicas.filter(|replicas| !replicas.suffice_for(replicas.consistency)) {
+                return Err(uncommitted_error(is_read, &describe_shortage(partition, replicas)));
+            }
         }
 
         // Replicas may have left the in-sync set during the wait.

@@ -38,9 +38,12 @@ enum Script {
     NewReplica,
     EvictedReturns,
     WrongClock,
+    CrashAfterJoin,
+    CrashDuringSync,
+    CrashAfterTakeover,
 }
 
-const SCRIPTS: [Script; 12] = [
+const SCRIPTS: [Script; 15] = [
     Script::RandomSteps,
     Script::RandomSteps,
     Script::RandomSteps,
@@ -53,6 +56,9 @@ const SCRIPTS: [Script; 12] = [
     Script::EvictedReturns,
     Script::WrongClock,
     Script::WrongClock,
+    Script::CrashAfterJoin,
+    Script::CrashDuringSync,
+    Script::CrashAfterTakeover,
 ];
 
 pub(super) async fn run(ring: &DiskRing, copies: &mut Copies, faults: Faults) -> Verdict {
@@ -86,6 +92,9 @@ pub(super) async fn run(ring: &DiskRing, copies: &mut Copies, faults: Faults) ->
         Script::NewReplica => episode.new_replica().await?,
         Script::EvictedReturns => episode.evicted_returns().await?,
         Script::WrongClock => episode.wrong_clock(faults).await?,
+        Script::CrashAfterJoin => episode.crash_after_join().await?,
+        Script::CrashDuringSync => episode.crash_during_sync().await?,
+        Script::CrashAfterTakeover => episode.crash_after_takeover().await?,
     }
 
     // The recovery from a script is itself disturbed now and then.

@@ -7,6 +7,7 @@
 mod episodes;
 mod files;
 mod steps;
+mod triggered;
 mod workload;
 
 use std::cell::Cell;
@@ -40,7 +41,14 @@ const ATTEMPTS_MAX: usize = 30;
 const WORK_PER_SEED_MIN: Work = Work { replies: 30, sends: 5, jobs: 2, deadlines: 20 };
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
-const CAUGHT: [(Guard, u64, &str); 1] = [(Guard::ReplayReplies, 1, "a request counts at most once")];
+const CAUGHT: [(Guard, u64, &str); 6] = [
+    (Guard::LeaverStaysEligible, 3, "the ring recovers"),
+    (Guard::SecondAnswer, 6, "an acknowledged turn is never lost"),
+    (Guard::UnconfirmedLeaves, 21, "an acknowledged turn is never lost"),
+    (Guard::SavedBeforeJoining, 5, "the ring recovers"),
+    (Guard::FallbackBeforeSync, 119, "the ring recovers"),
+    (Guard::RebootedGivesWay, 11, "no deadline is early"),
+];
 
 type DiskRing = WorkerRing<Witnessed>;
 

@@ -11,7 +11,7 @@ use super::workload::Boot;
 use super::{DiskRing, NODES_MAX};
 use crate::workers::{LEASE, Storage, Verdict};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct Episode<'a> {
     pub(super) ring: &'a DiskRing,
@@ -103,12 +103,18 @@ impl Episode<'_> {
         }
 
         self.note(format!("{name} has lost power"));
-        self.ring.workload.records().boots.entry(name.to_owned()).or_default().at = self.ring.ring.elapsed();
+        self.restart_machine(name);
 
         // A spoiled lock file does not tell how far the log was synced.
         if !(is_bad && self.is_spoiled) {
             files::lose_unsynced_data(self.ring, name);
         }
+    }
+
+    /// Gives a stopped node's machine a new boot, with the same wall clock.
+    pub(super) fn restart_machine(&self, name: &str) {
+        self.note(format!("the machine of {name} restarts"));
+        self.ring.workload.records().boots.entry(name.to_owned()).or_default().at = self.ring.ring.elapsed();
     }
 
     /// Crashes all nodes, or cuts their power.

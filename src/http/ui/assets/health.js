@@ -56,12 +56,13 @@ function renderDurability(durability) {
 export function renderAlerts({ alerts, partitions }) {
   const names = [...new Set(alerts.map((alert) => alert.name))].sort();
   const waits = partitions.flatMap((partition) => partition.waits ?? []);
+  const awaited = [...new Set(waits.flatMap((wait) => wait.lost))].sort();
   const loss =
     waits.length > 0 &&
     h(
       "li",
       { class: "bad" },
-      h("strong", {}, `${counted(waits.length, "partition")} lost all replicas`),
+      h("strong", {}, `${counted(waits.length, "partition")} waiting for ${awaited.join(", ")}`),
       advice(waits[0].hint),
     );
   render("alerts", loss, ...names.map((name) => alertGroup(alerts.filter((alert) => alert.name === name))));

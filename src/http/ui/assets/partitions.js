@@ -92,7 +92,7 @@ function details(partition) {
       "Moving to": partition.moving_to,
       "Moved from": partition.moved_from,
       Lag: lag !== undefined && number(lag),
-      Waiting: waits && `lost with ${waits.lost.join(", ")}; ${waits.hint}`,
+      Waiting: waits && `for ${waits.lost.join(", ")}; ${waits.hint}`,
     }),
     h(
       "div",

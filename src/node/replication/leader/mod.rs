@@ -37,7 +37,8 @@ use crate::replica::{
 };
 use crate::ring::{CopySet, OpId};
 use crate::service::{Grant, NotCommitted, ReplicationState};
-use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
+use crate::types::guard::{Guard, holds};
+use crate::types::{Capability, Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
 pub(in crate::node) use change_log::LeaderChangeLog;
 
@@ -339,6 +340,28 @@ impl LeaderHandle {
         }
 
         Ok(tail)
+    }
+
+    /// Whether the partition must survive the loss of any one disk, provided that the service is stateful.
+    pub(super) fn guards_against_bad_disk(&self) -> bool {
+        let ReplicationState { factor, consistency, .. } = self.committed_replicas();
+        let is_supported =
+            || self.facts.get().is_some_and(|facts| facts.member_without(Capability::DiskRecovery).is_none());
+
+        consistency.replicas_needed(factor) > 1 && self.durable_log.is_some() && is_supported()
+    }
+
+    /// Waits until the writes that `node` has acknowledged are on its disk, unless its log is failing. Returns `false`
+    /// if ownership ends first, or the node stops being a peer or being live.
+    pub(super) async fn wait_until_saved(&self, node: &NodeId, is_live: impl Fn() -> bool) -> bool {
+        let Some(log) = self.durable_log.as_ref().filter(|_| holds(Guard::SavedBeforeJoining)) else { return true };
+
+        let peer = self.progress().into_iter().find(|peer| peer.node == *node);
+        let version = peer.and_then(|peer| peer.acknowledged).unwrap_or_default();
+
+        let is_wanted = || !self.ended.is_cancelled() && (log.is_own(node) || (is_live() && !self.excludes(node)));
+
+        log.saved_by(node, version, is_wanted).await
     }
 
     async fn member_removed(&self, node: &NodeId) {

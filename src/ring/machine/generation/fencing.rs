@@ -112,12 +112,12 @@ fn latest_possible_renewal(state: &MachineState, claim: &Claim, lease: Duration)
 /// because a claim sent before a rollback may land after it, and then no lease would ever show that its owner is
 /// gone.
 pub(crate) fn is_from_earlier_generation(view: &View, identity: &Identity, id: &NodeId) -> bool {
-    let names_node = |claim: &Claim| claim.holder() == Some(id) || claim.replicas.contains(id);
-    let mut claims = view.claims.values().map(|seen| &seen.record);
+    let names_node = |partition| view.holder(partition) == Some(id) || view.listed(partition).any(|other| other == id);
+    let mut claims = view.claims.iter();
 
     // Check the lease first: this is called for every node that claims name, and most are alive.
     !view.holds_lease(&id.node, id.incarnation)
-        && claims.all(|claim| claim.generation < identity.generation || !names_node(claim))
+        && claims.all(|(partition, seen)| seen.record.generation < identity.generation || !names_node(*partition))
 }
 
 /// Whether the previous generation's sets have stopped serving, so that this generation's first plan may be

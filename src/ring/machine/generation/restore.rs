@@ -7,7 +7,7 @@
 //! all former members therefore sees all their claims. Other nodes' claims are restored at once if their owner was
 //! already gone, and otherwise after three leases, because the owner may return with a newer version.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::fencing;
 use crate::coord::{CasError, Claim, ClaimState, GenerationStart, Key, Record, Revision};
@@ -17,7 +17,7 @@ use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time};
+use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time, Version};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -37,12 +37,16 @@ pub(crate) struct Inheritance {
     pub(crate) backup: MetadataBackup,
     /// The partitions of which the node's files had no replica.
     pub(crate) missing_replicas: BTreeSet<PartitionId>,
+    /// The version of each inherited replica.
+    pub(crate) versions: BTreeMap<PartitionId, Version>,
+    /// The inherited replicas that are from an earlier boot.
+    pub(crate) rebooted: BTreeSet<PartitionId>,
     /// The ID of the incarnation whose files this one resumes from, if it does.
     pub(crate) saved_by: Option<uuid::Uuid>,
 }
 
 pub(crate) fn seed(state: &mut MachineState, inheritance: Inheritance) {
-    let Inheritance { generation_start, backup, missing_replicas, saved_by } = inheritance;
+    let Inheritance { generation_start, backup, missing_replicas, versions, rebooted, saved_by } = inheritance;
     let previous = state.identity.former.as_ref().map(|membership| membership.was);
     let saved_by = previous.filter(|previous| Some(previous.id) == saved_by);
 
@@ -62,7 +66,8 @@ pub(crate) fn seed(state: &mut MachineState, inheritance: Inheritance) {
 
     backup.set_saved_by(saved_by);
     state.generation_start = generation_start;
-    state.restoring = RestoreState { backup, remaining, missing_replicas, saved_by, ..RestoreState::default() };
+    state.restoring =
+        RestoreState { backup, remaining, missing_replicas, versions, rebooted, saved_by, ..RestoreState::default() };
 }
 
 /// Writes the records that are due and are missing or older in the store.
@@ -102,7 +107,16 @@ pub(crate) fn advance(state: &mut MachineState) {
         state.restoring.writes.insert(op, key.clone());
 
         let timeout = state.timing.lease / 2;
-        state.actions.push(Action::Cas { op, key, expected, record, heartbeat: false, subscribe: None, timeout });
+        state.actions.push(Action::Cas {
+            op,
+            key,
+            expected,
+            record,
+            eligible: Vec::new(),
+            heartbeat: false,
+            subscribe: None,
+            timeout,
+        });
     }
 }
 

@@ -3,9 +3,9 @@
 //! Requests stay parked until the claim is known to have won or lost.
 
 use super::{recovery, release, replica_set};
-use crate::coord::{Claim, ClaimState, Key, Record, Revision};
+use crate::coord::{Claim, ClaimExtension, ClaimState, Key, Record, Revision};
 use crate::ring::event::Origin;
-use crate::ring::io::Action;
+use crate::ring::io::{Action, RecoveryTerms};
 use crate::ring::machine::state::{Claiming, Handoff, MachineState, PartitionPhase};
 use crate::types::{Epoch, NodeId, PartitionId};
 
@@ -15,7 +15,10 @@ pub(super) struct ClaimRequest {
     pub(super) epoch: Epoch,
     pub(super) origin: Origin,
     pub(super) replicas: Vec<NodeId>,
+    pub(super) eligible: Vec<NodeId>,
     pub(super) state: ClaimState,
+    /// The terms of the takeover that follows a recovering claim.
+    pub(super) terms: Option<RecoveryTerms>,
     /// The handoff that this claim abandons, if any.
     pub(super) abandoned: Option<Handoff>,
 }
@@ -24,7 +27,7 @@ pub(super) struct ClaimRequest {
 pub(super) fn begin(state: &mut MachineState, partition: PartitionId, request: ClaimRequest) {
     let Some(me) = state.id() else { return };
 
-    let ClaimRequest { expected, epoch, origin, replicas, state: claim_state, abandoned } = request;
+    let ClaimRequest { expected, epoch, origin, replicas, eligible, state: claim_state, terms, abandoned } = request;
     let generation = state.identity.generation;
     let claim =
         Claim { generation, epoch, owner: me, replicas: replica_set::owner_first(state, replicas), state: claim_state };
@@ -33,7 +36,17 @@ pub(super) fn begin(state: &mut MachineState, partition: PartitionId, request: C
     state.actions.push(Action::Park { partition, epoch });
     state.set_phase(
         partition,
-        PartitionPhase::Claiming(Claiming { op: None, expected, claim, origin, unsettled: false, retry_at, abandoned }),
+        PartitionPhase::Claiming(Claiming {
+            op: None,
+            expected,
+            claim,
+            eligible,
+            terms,
+            origin,
+            unsettled: false,
+            retry_at,
+            abandoned,
+        }),
     );
 
     advance(state, partition);
@@ -64,6 +77,7 @@ fn send(state: &mut MachineState, partition: PartitionId) {
     claiming.op = Some(op);
     let expected = claiming.expected;
     let claim = claiming.claim.clone();
+    let eligible = claiming.eligible.clone();
 
     state.slots.write_sent(op, partition);
     state.actions.push(Action::Cas {
@@ -71,6 +85,7 @@ fn send(state: &mut MachineState, partition: PartitionId) {
         key: Key::Own(partition),
         expected,
         record: Record::Own(claim),
+        eligible,
         heartbeat: false,
         subscribe: Some(partition),
         timeout,
@@ -87,12 +102,12 @@ pub(super) fn won(state: &mut MachineState, partition: PartitionId, revision: Re
     let origin = claiming.origin;
     let claim_state = claiming.claim.state;
 
-    state.view.apply(Key::Own(partition), revision, Record::Own(claiming.claim));
+    state.view.apply_claim(partition, revision, claiming.claim, ClaimExtension::with_eligible(claiming.eligible));
     state.emit_route(partition);
     state.slots[partition.index()].replication.begin();
 
     if claim_state == ClaimState::Recovering {
-        return recovery::begin(state, partition, epoch, revision, origin);
+        return recovery::begin(state, partition, epoch, revision, origin, claiming.terms);
     }
 
     // The partition starts empty, so any local state is from another history.

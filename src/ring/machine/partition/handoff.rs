@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
 use super::successor::{self, Successor};
-use super::{exclusion, probation, refill, release, replica_set};
+use super::{eligibility, exclusion, probation, refill, release, replica_set};
 use crate::coord::{ClaimState, MemberState, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::failure::{FailureKind, StepFailure};
@@ -387,9 +387,19 @@ fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
         let expected = handoff.revision;
         let epoch = handoff.epoch.next();
         let replicas = replica_set::own_set(state, partition).to_vec();
+        let eligible = eligibility::for_set(state, partition, &replicas);
         let abandoned = Some(handoff);
-        let request =
-            ClaimRequest { expected, epoch, origin: Origin::Abandoned, replicas, state: ClaimState::Held, abandoned };
+        let origin = Origin::Abandoned;
+        let request = ClaimRequest {
+            expected,
+            epoch,
+            origin,
+            replicas,
+            eligible,
+            state: ClaimState::Held,
+            terms: None,
+            abandoned,
+        };
 
         claim::begin(state, partition, request);
     }
@@ -419,8 +429,18 @@ pub(crate) fn handle_offer(state: &mut MachineState, op: OpId, offer: &Offer) {
         let expected = offer.revision;
         let epoch = offer.epoch.next();
         let replicas = offer.replicas.clone();
+        let eligible = eligibility::for_set(state, offer.partition, &replicas);
         let origin = Origin::Switch;
-        let request = ClaimRequest { expected, epoch, origin, replicas, state: ClaimState::Held, abandoned: None };
+        let request = ClaimRequest {
+            expected,
+            epoch,
+            origin,
+            replicas,
+            eligible,
+            state: ClaimState::Held,
+            terms: None,
+            abandoned: None,
+        };
 
         claim::begin(state, offer.partition, request);
     }
@@ -457,6 +477,10 @@ fn may_accept(state: &MachineState, offer: &Offer) -> Result<(), String> {
 
     if !offer.replicas.is_empty() && !offer.replicas.iter().any(|id| state.is_me(id)) {
         return Err("the target is not in the partition's in-sync set".to_owned());
+    }
+
+    if !eligibility::is_known_at(state, partition, offer.revision, &offer.replicas) {
+        return Err("the target has not seen the owner's claim yet".to_owned());
     }
 
     let newer = state.view.claims.get(&partition).is_some_and(|seen| seen.revision > offer.revision);

@@ -7,6 +7,8 @@
 //!
 //! Each file uses only earlier ones:
 //!
+//! - `eligibility`: which nodes outside the in-sync set have every acknowledged write.
+//! - `listed`: whether enough members and eligible nodes are back for a takeover.
 //! - `removal`: which failed members leave the in-sync set.
 //! - `successor`: where a partition goes if its planned owner has no room for it.
 //! - `replica_set`: the in-sync set and learners.
@@ -26,11 +28,13 @@
 
 mod claim;
 mod completeness;
+pub(super) mod eligibility;
 mod exclusion;
 pub(super) mod followers;
 pub(super) mod handoff;
 pub(super) mod hooks;
 mod keeper;
+mod listed;
 pub(super) mod probation;
 pub(super) mod recovery;
 pub(super) mod refill;

@@ -3,11 +3,15 @@
 //! The successor writes a *recovering* claim, merges the survivors' state ([`Action::Recover`]), and then writes a held
 //! claim with the set of replicas that have all of it. If it dies first, the recovering claim is taken over in the same
 //! way, because every survivor that it records still has all committed writes. Start at [`begin`].
+//!
+//! A successor that cannot finish releases the claim. It drops its own name only if its replica is unusable, or if the
+//! partition follows the rules for caches (see `listed`).
 
-use super::{exclusion, release, replica_set};
-use crate::coord::{CasError, Claim, ClaimState, Key, OnLoss, Record, Revision};
+use super::listed::Listed;
+use super::{eligibility, exclusion, release, replica_set};
+use crate::coord::{CasError, Claim, ClaimExtension, ClaimState, OnLoss, Revision};
 use crate::ring::event::{Event, Origin};
-use crate::ring::io::Action;
+use crate::ring::io::{Action, RecoveryTerms, YieldCause};
 use crate::ring::machine::state::{ClaimChange, MachineState, PartitionPhase};
 use crate::types::{Epoch, NodeId, PartitionId};
 
@@ -18,11 +22,28 @@ pub(super) fn begin(
     epoch: Epoch,
     revision: Revision,
     origin: Origin,
+    terms: Option<RecoveryTerms>,
 ) {
-    let survivors = replica_set::own_set(state, partition).to_vec();
+    let survivors = match Listed::of(state, partition) {
+        Some(listed) => replica_set::owner_first(state, listed.survivors().cloned()),
+        None => replica_set::own_set(state, partition).to_vec(),
+    };
+
     state.set_phase(partition, PartitionPhase::Recovering { epoch, revision, origin, held_claim: None });
     state.emit(Event::Recovering { partition });
-    state.actions.push(Action::Recover { partition, epoch, survivors });
+    state.actions.push(Action::Recover { partition, epoch, survivors, terms });
+}
+
+/// The revision of this node's recovering claim, if that has this epoch and awaits the outcome of its recovery.
+fn awaiting_revision(state: &MachineState, partition: PartitionId, awaited: Epoch) -> Option<Revision> {
+    if !state.identity.partitions.contains(partition) {
+        return None;
+    }
+
+    match state.slot(partition).phase {
+        PartitionPhase::Recovering { epoch, revision, held_claim: None, .. } if epoch == awaited => Some(revision),
+        _ => None,
+    }
 }
 
 /// Handles the result of recovery. On success, prepares to record the up-to-date survivors as the in-sync set.
@@ -32,23 +53,7 @@ pub(crate) fn handle_result(
     epoch: Epoch,
     result: Result<Vec<NodeId>, String>,
 ) {
-    if !state.identity.partitions.contains(partition) {
-        return;
-    }
-
-    let PartitionPhase::Recovering { epoch: current_epoch, revision, held_claim: None, .. } =
-        &state.slot(partition).phase
-    else {
-        return;
-    };
-
-    let current_epoch = *current_epoch;
-    let expected = *revision;
-    let now = state.now;
-
-    if current_epoch != epoch {
-        return;
-    }
+    let Some(expected) = awaiting_revision(state, partition, epoch) else { return };
 
     let in_sync = match result {
         Ok(in_sync) => in_sync,
@@ -57,31 +62,83 @@ pub(crate) fn handle_result(
 
     let Some(seen) = state.view.claims.get(&partition) else { return };
 
-    let recorded = &seen.record.replicas;
-    let replicas = replica_set::owner_first(state, in_sync.into_iter().filter(|id| recorded.contains(id)));
+    let is_listed = |id: &NodeId| {
+        state
+            .view
+            .listed(partition)
+            .any(|listed| listed.node == id.node && id.incarnation.continues(&listed.incarnation))
+    };
+
+    let replicas = replica_set::owner_first(state, in_sync.into_iter().filter(is_listed));
+    let eligible = eligibility::for_set(state, partition, &replicas);
     let claim = Claim { replicas, state: ClaimState::Held, ..seen.record.clone() };
+    let change = ClaimChange { eligible, ..ClaimChange::new(expected, claim, state.now) };
 
     if let PartitionPhase::Recovering { held_claim, .. } = &mut state.slots[partition.index()].phase {
-        *held_claim = Some(Box::new(ClaimChange::new(expected, claim, now)));
+        *held_claim = Some(Box::new(change));
     }
 }
 
-/// Releases the claim because this node's replica is unusable, so that another member, if any, can take over.
+/// Releases the claim so that another survivor takes over. This node becomes eligible, and so comes last.
+pub(crate) fn give_way(state: &mut MachineState, partition: PartitionId, epoch: Epoch, cause: YieldCause) {
+    let Some(revision) = awaiting_revision(state, partition, epoch) else { return };
+    let Some(me) = state.id() else { return };
+
+    if Listed::if_protected(state, partition).is_none() {
+        let reason = match cause {
+            YieldCause::Outranked(by) => {
+                format!("{by} has newer data for partition {partition} than this node's files")
+            }
+            YieldCause::Unanswered(reason) => reason,
+        };
+
+        return abort(state, partition, epoch, revision, reason);
+    }
+
+    let mut replicas = others_in(state, replica_set::own_set(state, partition));
+    let mut eligible = state.view.eligible(partition).to_vec();
+
+    if !eligible.iter().any(|id| id.node == me.node) {
+        eligible.push(me);
+    }
+
+    match cause {
+        YieldCause::Outranked(by) => {
+            // The entry among the eligible nodes is the one that shows whether the node is confirmed.
+            if let Some(index) = eligible.iter().position(|id| id.node == by.node) {
+                replicas.retain(|id| id.node != by.node);
+                replicas.push(eligible.remove(index));
+            }
+        }
+        YieldCause::Unanswered(reason) => {
+            state.emit(Event::RecoveryFailed { partition, reason });
+            exclusion::begin(state, partition, Origin::Takeover);
+        }
+    }
+
+    release::release_listing(state, partition, epoch, revision, replicas, eligible);
+}
+
+/// Releases the claim because this node's replica is unusable, so that another listed node, if any, can take over.
 fn abort(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision, reason: String) {
-    let others: Vec<NodeId> =
-        replica_set::own_set(state, partition).iter().filter(|id| !state.is_me(id)).cloned().collect();
+    let others = others_in(state, replica_set::own_set(state, partition));
+    let eligible = others_in(state, state.view.eligible(partition));
+    let is_lost = others.is_empty() && eligible.is_empty();
     let accepted = state.view.plan.as_ref().is_some_and(|plan| plan.record.config.on_loss == OnLoss::Accept);
     state.emit(Event::RecoveryFailed { partition, reason });
 
-    if others.is_empty() {
+    if is_lost {
         state.emit(Event::Lost { partition, accepted });
     }
 
-    // If no other member remains and an operator must accept the loss, keep this node in the set.
-    let replicas =
-        if others.is_empty() && !accepted { replica_set::own_set(state, partition).to_vec() } else { others };
+    // If no other node remains and an operator must accept the loss, keep this node in the set.
+    let replicas = if is_lost && !accepted { replica_set::own_set(state, partition).to_vec() } else { others };
     exclusion::begin(state, partition, Origin::Takeover);
-    release::release_claim(state, partition, epoch, revision, replicas);
+    release::release_listing(state, partition, epoch, revision, replicas, eligible);
+}
+
+fn others_in(state: &MachineState, ids: &[NodeId]) -> Vec<NodeId> {
+    ids.iter().filter(|id| id.node != state.identity.node).cloned().collect()
 }
 
 /// Ends the recovery once a later revision of the claim is seen, or sends the recovered set when due.
@@ -135,6 +192,7 @@ pub(super) fn cas_done(state: &mut MachineState, partition: PartitionId, result:
 
     if let Ok(revision) = result {
         let claim = held_claim.claim.clone();
-        state.view.apply(Key::Own(partition), *revision, Record::Own(claim));
+        let extension = ClaimExtension::with_eligible(held_claim.eligible.clone());
+        state.view.apply_claim(partition, *revision, claim, extension);
     }
 }

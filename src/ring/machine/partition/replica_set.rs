@@ -12,16 +12,16 @@
 
 use std::collections::BTreeSet;
 
-use super::removal;
 use super::successor::{self, Successor};
-use crate::coord::{CasError, Claim, Key, MemberState, Record, Revision, RingConfig};
+use super::{eligibility, removal};
+use crate::coord::{CasError, Claim, ClaimExtension, MemberState, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Action, CopySet};
 use crate::ring::machine::pacing;
 use crate::ring::machine::state::{ClaimChange, Learner, MachineState, PartitionPhase};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, NodeId, NodeName, PartitionId};
+use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId};
 
 /// The recorded in-sync set, or an empty slice if this node does not hold the claim.
 pub(super) fn own_set(state: &MachineState, partition: PartitionId) -> &[NodeId] {
@@ -197,7 +197,9 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
     let next = owner_first(state, next.difference(&spared).map(|id| (*id).clone()));
 
     let differs = next.len() != members.len() || next.iter().any(|id| !members.contains(id));
-    (differs && !members.is_empty()).then_some(next)
+    let must_be_written = differs || eligibility::is_outdated(state, partition, members);
+
+    (must_be_written && !members.is_empty()).then_some(next)
 }
 
 /// Starts replacing the recorded set with `replicas`.
@@ -212,8 +214,9 @@ pub(super) fn begin_change(
     let waits_for_added = guard::holds(Guard::PendingBeforeChange) && guard::holds(Guard::JoinedBeforeChange);
     let added = replicas.iter().filter(|id| waits_for_added && !seen.record.replicas.contains(id));
     let lagging_members = added.cloned().collect();
+    let eligible = eligibility::for_set(state, partition, &replicas);
     let claim = Claim { replicas, ..seen.record.clone() };
-    let change = ClaimChange { lagging_members, ..ClaimChange::new(expected, claim, state.now) };
+    let change = ClaimChange { lagging_members, eligible, ..ClaimChange::new(expected, claim, state.now) };
 
     state.slots[partition.index()].replication.change = Some(change);
     publish(state, partition);
@@ -270,7 +273,8 @@ pub(super) fn change_done(state: &mut MachineState, partition: PartitionId, resu
     match result {
         Ok(revision) => {
             let claim = change.claim.clone();
-            state.view.apply(Key::Own(partition), *revision, Record::Own(claim));
+            let extension = ClaimExtension::with_eligible(change.eligible.clone());
+            state.view.apply_claim(partition, *revision, claim, extension);
         }
         Err(_) if !guard::holds(Guard::UnsettledSet) => replication.change = None,
         Err(_) => {}
@@ -298,9 +302,7 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
 
     let added = |id: &&NodeId| pending.as_ref().is_some_and(|pending| pending.contains(id));
     let learners = replication.learners.keys().filter(|id| !added(id) && !in_sync.contains(id)).cloned().collect();
-    let config = state.view.plan.as_ref().map(|plan| &plan.record.config);
-    let factor = config.map(RingConfig::factor).unwrap_or_default().get();
-    let consistency = config.map(|config| config.consistency).unwrap_or_default();
+    let (factor, consistency) = requirement(state, partition);
     let current = Some((epoch, CopySet { in_sync, pending, learners, factor, consistency }));
 
     if replication.last_sent == current {
@@ -318,6 +320,21 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
     if let Some((epoch, copies)) = current {
         state.actions.push(Action::Replicate { op, partition, epoch, copies });
     }
+}
+
+/// The replication factor and the consistency level by which the owner judges whether its set is large enough.
+fn requirement(state: &MachineState, partition: PartitionId) -> (usize, Consistency) {
+    let set = own_set(state, partition);
+
+    // The set stays too small until the claim no longer says that other nodes have every acknowledged write.
+    if eligibility::is_outdated(state, partition, set) {
+        return (set.len() + 1, Consistency::Strong);
+    }
+
+    let config = state.view.plan.as_ref().map(|plan| &plan.record.config);
+    let factor = config.map(RingConfig::factor).unwrap_or_default().get();
+
+    (factor, config.map(|config| config.consistency).unwrap_or_default())
 }
 
 /// Emits events for the members added and removed since the set was last published.
@@ -363,7 +380,7 @@ pub(super) fn publish_replica_wanted(state: &mut MachineState, partition: Partit
     let claim = state.view.claims.get(&partition).map(|seen| &seen.record);
     let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
     let is_mine = |id: &NodeId| id.node == me.node && me.incarnation.continues(&id.incarnation);
-    let listed = claim.is_some_and(|claim| claim.replicas.iter().any(is_mine));
+    let listed = state.view.listed(partition).any(is_mine);
     let wanted = listed || (state.is_replicating() && is_planned_replica(&state.view, partition, &me));
 
     // A plan that omits this incarnation says nothing about its replicas. Either it has not joined yet, or it is

@@ -21,6 +21,9 @@
 //! 7. The chosen node needs enough lease time, and must be neither excluded nor backing off ([`claim_if_able`]).
 //!    An exclusion after a failed handoff ends if no other node can take over ([`is_last_resort`]).
 //!
+//! In a stateful ring at `quorum` or `strong`, `listed` replaces rules 3 to 6 as soon as a member or an eligible node is
+//! back with its replicas ([`decide_among_listed`]).
+//!
 //! There are two exceptions. A node that the others mistake for a survivor acts like the planned owner in rules 3, 4
 //! and 6 ([`Role`]). While replication is inactive, rules 5 and 6 yield to the plan: the planned owner recovers if it
 //! is a survivor, and otherwise starts empty once the old set has ended.
@@ -30,26 +33,27 @@
 use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
+use super::listed::{self, Listed, Recovery};
 use super::{completeness, exclusion, keeper, release, replica_set};
 use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
 use crate::ring::machine::pacing;
 use crate::ring::machine::state::{MachineState, Stage};
-use crate::ring::report::{Wait, WaitReport};
+use crate::ring::report::{PartitionWait, Wait, WaitReport};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, NodeId, PartitionId, Time};
+use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time};
 
 /// The data that a new owner inherits.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 enum TakeoverSource {
     /// There are no replicas to recover from.
     Nothing,
     /// There were replicas, but all are gone.
     Lost,
-    /// These members of the in-sync set survive.
-    Survivors(Vec<NodeId>),
+    /// Some replicas survive.
+    Survivors(Recovery),
 }
 
 /// The terms on which a partition without a live owner can be claimed.
@@ -87,6 +91,8 @@ enum Decision {
     LeaveToOthers,
     /// The old in-sync set may still be serving in isolation, or restarting.
     WaitForOldSet,
+    /// Too few listed nodes are back.
+    WaitForListed,
     /// The data of the claim with this revision is lost, and an operator must accept that.
     WaitForOperator(Revision),
 }
@@ -119,6 +125,7 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
     }
 
     track_old_set(state, partition);
+    listed::time_wait(state, partition);
 
     if exclusion::is_planned_after_handoff(state, partition) && is_last_resort(state, partition, &me, role) {
         exclusion::end(state, partition);
@@ -126,7 +133,7 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
 
     match decide(state, partition, &me, role) {
         Decision::Claim(source) => claim_if_able(state, partition, role, vacancy, source),
-        Decision::LeaveToOthers => {}
+        Decision::LeaveToOthers | Decision::WaitForListed => {}
         Decision::WaitForOldSet => {
             if let Some((_, ends_at)) = state.slot(partition).replication.orphaned {
                 report_wait(state, partition, ends_at);
@@ -200,10 +207,40 @@ fn is_last_resort(state: &MachineState, partition: PartitionId, me: &NodeId, rol
 
 /// Rules 4 to 6.
 fn decide(state: &MachineState, partition: PartitionId, me: &NodeId, role: Role) -> Decision {
+    if let Some(decision) = decide_among_listed(state, partition, me, role) {
+        return decision;
+    }
+
     match claim_with_set(state, partition) {
         Some((claim, revision)) => decide_with_set(state, partition, me, role, claim, revision),
         None => decide_without_set(state, partition, role),
     }
+}
+
+/// Returns `None` if the partition is not protected, or if the rules for a lost set apply.
+fn decide_among_listed(state: &MachineState, partition: PartitionId, me: &NodeId, role: Role) -> Option<Decision> {
+    let listed = Listed::if_protected(state, partition)?;
+    if listed.is_waiting() && !role.is_holder {
+        return Some(Decision::WaitForListed);
+    }
+
+    if !listed.has_survivor() {
+        return None;
+    }
+
+    let is_chosen = takeover_candidate(&state.view, partition, &listed.candidates()) == Some(me);
+    if !is_chosen && !role.is_holder {
+        return Some(Decision::LeaveToOthers);
+    }
+
+    Some(Decision::Claim(TakeoverSource::Survivors(listed.protected_recovery(me))))
+}
+
+/// The decision to recover from `survivors`, with a claim that drops all other names.
+fn recover_from(state: &MachineState, partition: PartitionId, survivors: Vec<NodeId>) -> Decision {
+    let terms = Listed::of(state, partition).map(|listed| listed.unprotected_terms());
+
+    Decision::Claim(TakeoverSource::Survivors(Recovery { replicas: survivors, eligible: Vec::new(), terms }))
 }
 
 /// The partition's claim and its revision, if this node's service replicates and the claim leads to any replicas, live
@@ -246,7 +283,7 @@ fn decide_with_set(
     let set_ended = has_set_ended(state, partition, claim);
 
     if role.is_holder {
-        return Decision::Claim(TakeoverSource::Survivors(survivors));
+        return recover_from(state, partition, survivors);
     }
 
     // While replication is inactive, as when a member does not support it, the plan alone chooses the owner.
@@ -254,7 +291,7 @@ fn decide_with_set(
         return if !role.is_planned_owner {
             Decision::LeaveToOthers
         } else if survivors.contains(me) {
-            Decision::Claim(TakeoverSource::Survivors(survivors))
+            recover_from(state, partition, survivors)
         } else if set_ended {
             Decision::Claim(TakeoverSource::Nothing)
         } else {
@@ -264,11 +301,7 @@ fn decide_with_set(
 
     // Only in tests that disable the guard.
     if !guard::holds(Guard::TakeoverByMember) {
-        return if role.is_planned_owner {
-            Decision::Claim(TakeoverSource::Survivors(survivors))
-        } else {
-            Decision::LeaveToOthers
-        };
+        return if role.is_planned_owner { recover_from(state, partition, survivors) } else { Decision::LeaveToOthers };
     }
 
     if survivors.is_empty() {
@@ -286,7 +319,7 @@ fn decide_with_set(
         return Decision::WaitForOldSet;
     }
 
-    Decision::Claim(TakeoverSource::Survivors(survivors))
+    recover_from(state, partition, survivors)
 }
 
 /// The set has no survivor. Its data counts as lost only once the plan lists every member as gone.
@@ -346,17 +379,18 @@ fn claim_if_able(
 
 /// Starts writing the claim, and reports any loss that it accepts.
 fn begin_claim(state: &mut MachineState, partition: PartitionId, vacancy: Vacancy, source: TakeoverSource) {
-    if source == TakeoverSource::Lost {
+    if matches!(source, TakeoverSource::Lost) {
         state.emit(Event::Lost { partition, accepted: true });
     }
 
-    let (replicas, claim_state) = match source {
-        TakeoverSource::Survivors(survivors) => (survivors, ClaimState::Recovering),
-        TakeoverSource::Nothing | TakeoverSource::Lost => (Vec::new(), ClaimState::Held),
+    let (Recovery { replicas, eligible, terms }, claim_state) = match source {
+        TakeoverSource::Survivors(recovery) => (recovery, ClaimState::Recovering),
+        TakeoverSource::Nothing | TakeoverSource::Lost => (Recovery::default(), ClaimState::Held),
     };
 
     let Vacancy { expected, epoch, origin } = vacancy;
-    let request = ClaimRequest { expected, epoch, origin, replicas, state: claim_state, abandoned: None };
+    let request =
+        ClaimRequest { expected, epoch, origin, replicas, eligible, state: claim_state, terms, abandoned: None };
     claim::begin(state, partition, request);
 }
 
@@ -366,6 +400,10 @@ fn begin_claim(state: &mut MachineState, partition: PartitionId, vacancy: Vacanc
 fn return_deadline(state: &MachineState, partition: PartitionId, role: Role) -> Option<Time> {
     let claim = &state.view.claims.get(&partition)?.record;
     if role.is_holder || !state.identity.replicates || claim.holder().is_some() {
+        return None;
+    }
+
+    if Listed::if_protected(state, partition).is_some_and(|listed| listed.has_survivor()) {
         return None;
     }
 
@@ -454,23 +492,47 @@ fn must_outwait_set(state: &MachineState, claim: &Claim) -> bool {
     !ends_with_owner(state, claim) && guard::holds(Guard::WaitBeforeEmptyStart)
 }
 
-/// Reports the wait of each partition whose replicas are all lost.
-pub(crate) fn all_waits(state: &MachineState) -> Vec<(PartitionId, WaitReport)> {
+/// Reports the wait of each partition that cannot be taken over.
+pub(crate) fn all_waits(state: &MachineState) -> Vec<(PartitionId, PartitionWait)> {
     let any_gone = state.view.plan.as_ref().is_some_and(|plan| !plan.record.gone.is_empty());
     if !any_gone && !waits_for_operators(state) {
         return Vec::new();
     }
 
     let view = &state.view;
-    let lost = view.impaired_claims().filter(|(_, claim)| claim.replicas.iter().all(|id| view.plan_says_gone(id)));
-    let lost = lost.map(|(partition, _)| partition).filter(|partition| state.identity.partitions.contains(*partition));
+    let is_vacant = |claim: &Claim| claim.holder().is_none_or(|holder| view.plan_says_gone(holder));
+    let vacant = view.impaired_claims().filter(|(_, claim)| is_vacant(claim)).map(|(partition, _)| partition);
+    let vacant = vacant.filter(|partition| state.identity.partitions.contains(*partition));
 
-    lost.filter_map(|partition| Some((partition, wait_report(state, partition)?))).collect()
+    vacant.filter_map(|partition| Some((partition, wait_of(state, partition)?))).collect()
 }
 
-/// The event that an ownerless partition awaits, if every replica in its claim is gone. Applies whichever node is to
-/// start it.
-pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Option<WaitReport> {
+/// The event that an ownerless partition awaits. Applies whichever node is to start it.
+pub(crate) fn wait_of(state: &MachineState, partition: PartitionId) -> Option<PartitionWait> {
+    if let Some(listed) = Listed::if_protected(state, partition) {
+        let is_vacant = state.view.holder(partition).is_none_or(|holder| state.view.plan_says_gone(holder));
+        let is_waiting = is_vacant && listed.is_waiting();
+        let remaining = listed.remaining_wait();
+
+        if listed.has_survivor() {
+            return is_waiting.then(|| PartitionWait::SecondNode { awaited: listed.absent(), remaining });
+        }
+
+        if let Some(left) = remaining.filter(|_| is_waiting) {
+            return Some(PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost: listed.absent() }));
+        }
+
+        // Do not name a node that is back without its data.
+        if let Some(report) = loss_report(state, partition).filter(|_| !listed.absent().is_empty()) {
+            return Some(PartitionWait::Lost(WaitReport { lost: listed.absent(), ..report }));
+        }
+    }
+
+    loss_report(state, partition).map(PartitionWait::Lost)
+}
+
+/// The wait of a partition whose claim names only replicas that are gone.
+fn loss_report(state: &MachineState, partition: PartitionId) -> Option<WaitReport> {
     let seen = state.view.claims.get(&partition)?;
     let claim = &seen.record;
     let gone = |id: &NodeId| state.view.plan_says_gone(id);
@@ -481,8 +543,12 @@ pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Optio
         return None;
     }
 
-    let holders = claim.replicas.iter().chain(left_without_set.then_some(&claim.owner));
-    let lost = holders.map(|id| id.node.clone()).collect();
+    let mut lost: Vec<NodeName> = Vec::new();
+    for id in state.view.listed(partition).chain(left_without_set.then_some(&claim.owner)) {
+        if !lost.contains(&id.node) {
+            lost.push(id.node.clone());
+        }
+    }
 
     if waits_for_operators(state) {
         return Some(WaitReport { wait: Wait::Acceptance, lost });

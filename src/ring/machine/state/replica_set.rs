@@ -23,6 +23,8 @@ pub(crate) struct ReplicaSetState {
     pub(crate) orphaned: Option<(Revision, Time)>,
     /// If no member of the set remains, the last reported time at which the partition may restart empty.
     pub(crate) empty_restart_at: Option<Time>,
+    /// The revision of a claim that awaits listed nodes, and the time at which `on-loss accept` ends that wait.
+    pub(crate) listed_deadline: Option<(Revision, Time)>,
 }
 
 impl ReplicaSetState {
@@ -32,6 +34,7 @@ impl ReplicaSetState {
         change
             .into_iter()
             .chain(self.empty_restart_at)
+            .chain(self.listed_deadline.map(|(_, deadline)| deadline))
             .chain(self.silent.values().filter(|silence| silence.ongoing).map(|silence| silence.until))
     }
 
@@ -65,6 +68,7 @@ pub(crate) struct ClaimChange {
     pub(crate) op: Option<OpId>,
     pub(crate) expected: Revision,
     pub(crate) claim: Claim,
+    pub(crate) eligible: Vec<NodeId>,
     pub(crate) retry_at: Time,
     /// Added members that still lack writes from before they were added. The change is not sent until this is empty.
     pub(crate) lagging_members: BTreeSet<NodeId>,
@@ -75,7 +79,15 @@ pub(crate) struct ClaimChange {
 impl ClaimChange {
     /// A change that replaces the claim at revision `expected`, due immediately.
     pub(crate) fn new(expected: Revision, claim: Claim, now: Time) -> Self {
-        Self { op: None, expected, claim, retry_at: now, lagging_members: BTreeSet::new(), replicate_op: None }
+        Self {
+            op: None,
+            expected,
+            claim,
+            eligible: Vec::new(),
+            retry_at: now,
+            lagging_members: BTreeSet::new(),
+            replicate_op: None,
+        }
     }
 
     /// The compare-and-set action for this change.
@@ -85,6 +97,7 @@ impl ClaimChange {
             key: Key::Own(partition),
             expected: self.expected,
             record: Record::Own(self.claim.clone()),
+            eligible: self.eligible.clone(),
             heartbeat: false,
             subscribe: None,
             timeout,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::coord::{Key, Record, Revision};
 use crate::ring::io::OpId;
 use crate::ring::metadata_backup::MetadataBackup;
-use crate::types::{Incarnation, PartitionId, Time};
+use crate::types::{Incarnation, PartitionId, Time, Version};
 
 /// The remembered records, and those still to be restored.
 #[derive(Debug, Clone, Default)]
@@ -25,6 +25,10 @@ pub(crate) struct RestoreState {
     pub(crate) rejected_files: BTreeSet<PartitionId>,
     /// The partitions of which this node's files had no replica, until a full sync of one begins.
     pub(crate) missing_replicas: BTreeSet<PartitionId>,
+    /// The version of each replica that this incarnation started with.
+    pub(crate) versions: BTreeMap<PartitionId, Version>,
+    /// Those of them that are from an earlier boot.
+    pub(crate) rebooted: BTreeSet<PartitionId>,
     /// The incarnation that saved this node's replicas and `backup`, if they come straight from its files.
     pub(crate) saved_by: Option<Incarnation>,
     /// Whether this incarnation ends because those files have turned out to be an old copy.

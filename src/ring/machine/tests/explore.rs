@@ -13,6 +13,7 @@
 
 mod checks;
 mod coverage;
+mod disks;
 mod executor;
 mod fingerprint;
 mod search;
@@ -30,7 +31,7 @@ use state::{Budget, Scenario, State};
 use crate::types::guard::Guard;
 
 const NO_FAULTS: Budget =
-    Budget { joins: 0, crashes: 0, pauses: 0, timeouts: 0, drains: 0, declines: 0, withdrawals: 0 };
+    Budget { joins: 0, crashes: 0, pauses: 0, timeouts: 0, drains: 0, declines: 0, withdrawals: 0, restarts: 0 };
 const JOIN: Budget = Budget { joins: 1, ..NO_FAULTS };
 const CRASH: Budget = Budget { crashes: 1, ..NO_FAULTS };
 const PAUSE: Budget = Budget { pauses: 1, ..NO_FAULTS };
@@ -45,7 +46,17 @@ const CURRENT: &str = "0.5.0+refills.complete-first";
 const MIXED: [&str; 3] = [CURRENT, "0.5.0+refills.complete-first.evicted", "0.4.0+tags"];
 
 const fn scenario(name: &'static str, budget: Budget) -> Scenario {
-    Scenario { name, budget, owners: 2, weight: 2, lag_ms: 0, returns: true, fixed_order: false, versions: None }
+    Scenario {
+        name,
+        budget,
+        owners: 2,
+        weight: 2,
+        lag_ms: 0,
+        returns: true,
+        fixed_order: false,
+        versions: None,
+        has_disks: false,
+    }
 }
 
 /// A scenario in which a second node joins one that owns every partition.
@@ -60,6 +71,13 @@ const fn replicated(base: Scenario) -> Scenario {
 /// A scenario with three different nodes that replicate.
 const fn mixed(name: &'static str, budget: Budget) -> Scenario {
     Scenario { owners: 3, weight: 1, fixed_order: true, versions: Some(MIXED), ..scenario(name, budget) }
+}
+
+/// A scenario in which stateful nodes restart from their files.
+const fn with_disks(name: &'static str, owners: usize, budget: Budget) -> Scenario {
+    let versions = Some(["0.8.0+disk-recovery.wal"; 3]);
+
+    Scenario { owners, versions, has_disks: true, ..mixed(name, budget) }
 }
 
 static SCENARIOS: &[Scenario] = &[
@@ -90,6 +108,9 @@ static SCENARIOS: &[Scenario] = &[
     mixed("mixed-drain", Budget { drains: 1, ..NO_FAULTS }),
     mixed("mixed-withdraw", WITHDRAWAL),
     mixed("mixed-drain-withdraw", Budget { withdrawals: 1, ..DECLINED_DRAIN }),
+    with_disks("disks-restart", 2, Budget { restarts: 1, ..NO_FAULTS }),
+    with_disks("disks-two-restarts", 2, Budget { restarts: 2, ..NO_FAULTS }),
+    with_disks("disks-three-restarts", 3, Budget { restarts: 3, ..NO_FAULTS }),
 ];
 
 fn named(name: &str) -> &'static Scenario {
@@ -166,6 +187,11 @@ fn a_node_of_any_release_withdraws_and_a_survivor_takes_over() {
     assert_exhausted("mixed-withdraw", &[CoverageEvent::LeaseLost, CoverageEvent::TakenOver]);
 }
 
+#[test]
+fn one_of_two_stateful_nodes_restarts_at_any_moment_and_stays_listed() {
+    assert_exhausted("disks-restart", &[CoverageEvent::LeftEligible, CoverageEvent::TakenOver]);
+}
+
 /// Scenarios too large to exhaust in a normal test run, and their state limit.
 const PARTIAL_RUNS: (&[&str], u64) = (&["pair-pause", "all"], if cfg!(debug_assertions) { 2_000 } else { 10_000 });
 
@@ -187,7 +213,11 @@ fn invariants_hold_under_faults_up_to_the_state_limit() {
 }
 
 /// Guards whose removal the exploration detects, and the scenario that detects it.
-const DETECTED: &[(Guard, &str)] = &[(Guard::SelfFence, "pair-pause"), (Guard::FullLeaseSilence, "pair-crash")];
+const DETECTED: &[(Guard, &str)] = &[
+    (Guard::SelfFence, "pair-pause"),
+    (Guard::FullLeaseSilence, "pair-crash"),
+    (Guard::LeaverStaysEligible, "disks-restart"),
+];
 
 /// `EXPLORE_RULES=<states>` also prints, for every guard, which scenarios detect its removal. `DETECTED` is taken from
 /// that output.

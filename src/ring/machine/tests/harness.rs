@@ -33,6 +33,7 @@ pub(super) struct PendingWrite {
     pub(super) op: OpId,
     pub(super) key: Key,
     pub(super) record: Record,
+    pub(super) eligible: Vec<NodeId>,
 }
 
 /// The machine of node `n1` and its outstanding operations.
@@ -159,6 +160,16 @@ impl Harness {
         harness
     }
 
+    /// Like `with_replicas`, for a node that announces `version` and has this incarnation ID.
+    pub(super) fn announcing(version: &str, incarnation_id: Uuid, records: Vec<(Key, Record)>) -> Self {
+        let mut harness = Self::build(1, timing(), true, Generation::new(1));
+        harness.machine.state.identity.version = version.to_owned();
+        harness.machine.state.identity.incarnation_id = incarnation_id;
+        harness.join(records);
+
+        harness
+    }
+
     /// A node in generation 2, after metadata loss.
     pub(super) fn after_reset(partitions: u16) -> Self {
         Self::build(partitions, timing(), false, Generation::new(2))
@@ -213,7 +224,7 @@ impl Harness {
         let own = leases.iter().filter(|update| update.key == Key::Lease(name("n1"))).cloned().collect();
 
         self.feed(Input::LeaseSnapshot { all: false, leases: own });
-        self.feed(Input::RingSnapshot(ring));
+        self.feed(Input::ring_snapshot(ring));
         self.ack_after_watch("lease.n1");
         self.feed(Input::LeaseSnapshot { all: true, leases });
         self.ack_after_watch("member.n1");
@@ -243,7 +254,7 @@ impl Harness {
 
     pub(super) fn see_at(&mut self, update: Update) -> Vec<String> {
         let lease = matches!(update.key, Key::Lease(_));
-        self.feed(if lease { Input::LeaseChange(update) } else { Input::RingChange(update) })
+        self.feed(if lease { Input::LeaseChange(update) } else { Input::RingChange(update.into()) })
     }
 
     fn take_pending(&mut self, key: &str) -> PendingWrite {
@@ -253,14 +264,14 @@ impl Harness {
 
     /// Acknowledges the oldest pending write of `key`.
     pub(super) fn ack(&mut self, key: &str) -> Vec<String> {
-        let PendingWrite { op, key, record } = self.take_pending(key);
+        let PendingWrite { op, key, record, .. } = self.take_pending(key);
         let revision = self.put((key, record)).revision;
         self.feed(Input::Cas { op, result: Ok(revision) })
     }
 
     /// Like `ack`, but the watch delivers the record before the acknowledgement.
     pub(super) fn ack_after_watch(&mut self, key: &str) -> Vec<String> {
-        let PendingWrite { op, key, record } = self.take_pending(key);
+        let PendingWrite { op, key, record, .. } = self.take_pending(key);
         let update = self.put((key, record));
         let revision = update.revision;
         let mut actions = self.see_at(update);
@@ -271,7 +282,7 @@ impl Harness {
 
     /// Like `ack`, but the watch delivers a `later` record before the acknowledgement.
     pub(super) fn ack_after(&mut self, key: &str, later: (Key, Record)) -> Vec<String> {
-        let PendingWrite { op, key, record } = self.take_pending(key);
+        let PendingWrite { op, key, record, .. } = self.take_pending(key);
         let revision = self.put((key, record)).revision;
         self.see(later);
 
@@ -331,10 +342,10 @@ impl Harness {
 
     fn record_action(&mut self, action: Action) -> Option<String> {
         Some(match action {
-            Action::Cas { op, key, expected, record, subscribe, .. } => {
+            Action::Cas { op, key, expected, record, eligible, subscribe, .. } => {
                 let subscribe = if subscribe.is_some() { " +subscribe" } else { "" };
                 let text = format!("cas {}@{} {}{subscribe}", key.text(), expected.0, brief(&record));
-                self.pending.push(PendingWrite { op, key, record });
+                self.pending.push(PendingWrite { op, key, record, eligible });
 
                 text
             }
@@ -385,7 +396,7 @@ impl Harness {
                 self.replicated = op;
                 format!("replicate {partition} e{epoch} {}", replica_set_text(&copies))
             }
-            Action::Recover { partition, epoch, survivors } => {
+            Action::Recover { partition, epoch, survivors, .. } => {
                 format!("recover {partition} e{epoch} from {}", ids_text(&survivors))
             }
             Action::Copy { partition, epoch, wanted } => {

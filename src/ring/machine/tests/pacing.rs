@@ -131,7 +131,7 @@ fn unowned_partitions_go_first_then_missing_replicas_then_balance() {
     records.extend([claim(11, &["n3", "n1"], ClaimState::Held), large_plan(2, "n1,n3", true)]);
 
     let updates = records.into_iter().map(|record| harness.put(record)).collect();
-    harness.feed(Input::RingSnapshot(updates));
+    harness.feed(Input::ring_snapshot(updates));
     harness.hook(Ok(()));
     assert_eq!(with_learners(&harness), [0, 1, 2, 3, 6, 7, 8, 9], "missing replicas do not wait for moves");
 

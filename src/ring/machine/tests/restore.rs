@@ -21,7 +21,7 @@ fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Ha
     before.machine.state.identity.generation = Generation::new(1);
 
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
-    before.feed(Input::RingSnapshot(seen));
+    before.feed(Input::ring_snapshot(seen));
 
     let mut harness = Harness::after_reset_with_replicas(None);
     harness.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
@@ -29,7 +29,7 @@ fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Ha
 
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    harness.feed(Input::RingSnapshot(stored));
+    harness.feed(Input::ring_snapshot(stored));
 
     let actions = harness.wake_at(LEASE_MS / 2);
     (harness, actions)

@@ -19,6 +19,10 @@ pub(super) enum CoverageEvent {
     MoveAbandoned,
     Reclaimed,
     TakenOver,
+    /// A takeover finished without a confirmed replica.
+    RecoveredFromFiles,
+    /// A claim listed an eligible node.
+    LeftEligible,
     Evicted,
     Suspended,
     Resumed,

@@ -30,7 +30,18 @@ impl State {
 
         let session = self.nodes[process].session;
         let by = self.delivery_deadline();
-        InFlightWrite { process, session, op, key, expected, record, by, deadline: self.now + timeout, stray: false }
+        InFlightWrite {
+            process,
+            session,
+            op,
+            key,
+            expected,
+            record,
+            eligible: Vec::new(),
+            by,
+            deadline: self.now + timeout,
+            stray: false,
+        }
     }
 
     /// Stores and acknowledges a plain renewal at once; see `tick`. Returns the update for its watchers.
@@ -102,9 +113,9 @@ impl State {
 
     fn execute_action(&mut self, index: usize, action: Action, tally: &mut Tally) -> Checked {
         match action {
-            Action::Cas { op, key, expected, record, timeout, .. } => {
+            Action::Cas { op, key, expected, record, eligible, timeout, .. } => {
                 let renews = self.is_plain_renewal(index, &key, expected, &record);
-                let write = self.new_write(index, op, key, expected, record, timeout);
+                let write = InFlightWrite { eligible, ..self.new_write(index, op, key, expected, record, timeout) };
 
                 if renews {
                     let update = self.complete_renewal(write, tally)?;
@@ -166,8 +177,8 @@ impl State {
                     self.post(index, self.now, InboxItem::CaughtUp { partition, epoch, node, op });
                 }
             }
-            Action::Recover { partition, epoch, survivors } => {
-                self.post(index, self.now, InboxItem::Recovered { partition, epoch, survivors });
+            Action::Recover { partition, epoch, survivors, terms } => {
+                self.post(index, self.now, InboxItem::Recovered { partition, epoch, survivors, terms });
             }
             Action::LetGo { .. } => self.post(index, self.now, InboxItem::LetGone),
             Action::Vacancy { .. }
@@ -243,6 +254,8 @@ impl State {
             }
 
             self.check_write(key, record)?;
+            self.list_nodes(write, tally)?;
+
             let revision = self.kv.make_mut().put(key, record, self.now);
             self.drop_obsolete_writes();
             self.publish(&Update { key: key.clone(), revision, record: record.clone() }, tally)?;
@@ -282,14 +295,14 @@ impl State {
         Ok(())
     }
 
-    fn publish(&mut self, update: &Update, tally: &mut Tally) -> Checked {
+    pub(super) fn publish(&mut self, update: &Update, tally: &mut Tally) -> Checked {
         if matches!(update.key, Key::Lease(_)) {
             return self.publish_lease(update, false, tally);
         }
 
         for index in 0..self.nodes.len() {
             if self.nodes[index].machine.is_some() {
-                self.watch(index, SimWatchItem::Change(update.clone()));
+                self.watch(index, SimWatchItem::RingChange(self.kv.extend(update.clone())));
             }
         }
 
@@ -326,13 +339,13 @@ impl State {
         let queue = &mut self.node(index).leases;
 
         let same = queue.iter_mut().find_map(|pending| match &mut pending.item {
-            SimWatchItem::Change(known) if known.key == update.key && live(known) && live(update) => Some(known),
+            SimWatchItem::LeaseChange(known) if known.key == update.key && live(known) && live(update) => Some(known),
             _ => None,
         });
 
         match same {
             Some(known) => *known = update.clone(),
-            None => queue.push_back(TimedDelivery { from, by, item: SimWatchItem::Change(update.clone()) }),
+            None => queue.push_back(TimedDelivery { from, by, item: SimWatchItem::LeaseChange(update.clone()) }),
         }
     }
 

@@ -213,7 +213,10 @@ impl Digestible for Node {
 
 impl Digestible for Kv {
     fn digest(&self) -> PartDigest {
-        let body = recorded(|words| (&self.records, &self.leases_written, self.lease_write_counts.len()).hash(words));
+        let body = recorded(|words| {
+            (&self.records, &self.eligible, &self.former_members, &self.leases_written, self.lease_write_counts.len())
+                .hash(words)
+        });
         PartDigest { body, set: Vec::new() }
     }
 }
@@ -225,9 +228,9 @@ impl Digestible for Checker {
 }
 
 fn digest_write(write: &InFlightWrite) -> Words {
-    let InFlightWrite { process, session, op, key, expected, record, by, deadline, stray } = write;
+    let InFlightWrite { process, session, op, key, expected, record, eligible, by, deadline, stray } = write;
     recorded(|words| {
-        (process, session, op, key, expected, record, stray).hash(words);
+        (process, session, op, key, expected, record, eligible, stray).hash(words);
 
         if !stray {
             words.write_u64(retagged(*by, DEADLINES));

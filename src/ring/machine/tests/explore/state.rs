@@ -3,7 +3,7 @@
 //! `State::settled` builds a scenario's initial state, which `transitions` and `executor` then modify. Cloning is
 //! cheap, because parts that a move does not change are shared.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -12,14 +12,15 @@ use super::coverage::Tally;
 use super::fingerprint::{self, EPOCHS, LEASES, OPS, REVISIONS, TIMES, VERSIONS};
 use super::shared_part::SharedPart;
 use crate::coord::{
-    CasError, Claim, ClaimState, Key, Lease, PlanRecord, Record, Revision, RingConfig, Update, WatchScope,
+    CasError, Claim, ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, OnLoss, PlanRecord, Record, Revision,
+    RingConfig, Update, WatchScope,
 };
-use crate::ring::io::{Input, Offer, OpId, RefillRequest};
+use crate::ring::io::{Input, Offer, OpId, RecoveryTerms, RefillRequest};
 use crate::ring::machine::Machine;
 use crate::ring::machine::tests::harness::identity;
 use crate::ring::machine::tests::invariants::{Checker, GroundTruth};
 use crate::ring::settings::{Identity, Timing};
-use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
+use crate::types::{Consistency, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
 
 /// One millisecond in nanoseconds: the resolution of simulated time.
 pub(super) const MS: u64 = 1_000_000;
@@ -42,6 +43,7 @@ pub(super) struct Budget {
     pub(super) drains: u8,
     pub(super) declines: u8,
     pub(super) withdrawals: u8,
+    pub(super) restarts: u8,
 }
 
 /// The parameters of an exploration.
@@ -61,6 +63,8 @@ pub(super) struct Scenario {
     pub(super) fixed_order: bool,
     /// The version that each node announces, in a ring that replicates.
     pub(super) versions: Option<[&'static str; NODES]>,
+    /// Whether the nodes have data directories, in a ring with `quorum` and `on-loss wait`.
+    pub(super) has_disks: bool,
 }
 
 /// How the RPC server handles requests for a partition.
@@ -85,8 +89,14 @@ pub(super) struct SimPartition {
 #[derive(Debug, Clone, Hash)]
 #[allow(clippy::large_enum_variant, reason = "few of them are alive at a time")]
 pub(super) enum SimWatchItem {
-    Snapshot { all: bool, updates: Vec<Update> },
-    Change(Update),
+    LeaseSnapshot {
+        all: bool,
+        updates: Vec<Update>,
+    },
+    LeaseChange(Update),
+    /// The ring's records, with the extensions of the claims.
+    RingSnapshot(Vec<ExtendedUpdate>),
+    RingChange(ExtendedUpdate),
 }
 
 /// An input in flight to a node, other than a watch item.
@@ -124,6 +134,7 @@ pub(super) enum InboxItem {
         partition: PartitionId,
         epoch: Epoch,
         survivors: Vec<NodeId>,
+        terms: Option<RecoveryTerms>,
     },
     Refilled(RefillRequest),
     LetGone,
@@ -213,6 +224,7 @@ pub(super) struct InFlightWrite {
     pub(super) key: Key,
     pub(super) expected: Revision,
     pub(super) record: Record,
+    pub(super) eligible: Vec<NodeId>,
     /// The latest time of arrival at the store.
     pub(super) by: Time,
     /// When the writer times out.
@@ -226,6 +238,9 @@ pub(super) struct InFlightWrite {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Kv {
     pub(super) records: BTreeMap<Key, (Revision, Record)>,
+    pub(super) eligible: BTreeMap<PartitionId, Vec<NodeId>>,
+    /// The incarnations that any held claim has named, in a scenario with disks.
+    pub(super) former_members: BTreeSet<(PartitionId, NodeId)>,
     pub(super) leases_written: BTreeMap<NodeName, Time>,
     /// Number of writes to each lease since its creation, in order of creation.
     pub(super) lease_write_counts: Vec<u64>,
@@ -292,6 +307,13 @@ impl Kv {
         revision
     }
 
+    /// Adds the extension that is stored with the record now.
+    pub(super) fn extend(&self, update: Update) -> ExtendedUpdate {
+        let eligible = if let Key::Own(partition) = update.key { self.eligible.get(&partition).cloned() } else { None };
+
+        ExtendedUpdate { update, extension: ClaimExtension::with_eligible(eligible.unwrap_or_default()) }
+    }
+
     pub(super) fn snapshot(&self, wanted: impl Fn(&Key) -> bool) -> Vec<Update> {
         let wanted = self.records.iter().filter(|(key, _)| wanted(key));
         wanted
@@ -338,7 +360,7 @@ fn former_owner() -> NodeId {
 
 /// The store of a ring that ran before and released its partitions, so that epochs and plan versions start at their
 /// `fingerprint` base values.
-fn initial_store() -> Kv {
+fn initial_store(has_disks: bool) -> Kv {
     let mut kv = Kv::default();
     let generation = Generation::new(1);
     let owner = former_owner();
@@ -352,7 +374,8 @@ fn initial_store() -> Kv {
 
     let members = Vec::new();
     let gone = Vec::new();
-    let config = RingConfig::default();
+    let mut config = RingConfig::default();
+    config.consistency = if has_disks { Consistency::Quorum } else { config.consistency };
     let kept = Vec::new();
     let rows = vec![Vec::new(); usize::from(PARTITIONS.get())];
     let plan = PlanRecord { version: VERSIONS, author: owner, generation, members, gone, rows, config, kept };
@@ -380,7 +403,7 @@ impl State {
         let mut state = Self {
             now: Time::from_nanos(TIMES + 1000 * MS),
             nodes: std::array::from_fn(|index| SharedPart::new(node(index + 1))),
-            kv: SharedPart::new(initial_store()),
+            kv: SharedPart::new(initial_store(scenario.has_disks)),
             writes: Vec::new(),
             budget: Budget::default(),
             checker: SharedPart::new(Checker::default()),
@@ -390,16 +413,36 @@ impl State {
         let mut tally = Tally::default();
         for index in 0..scenario.owners {
             state.start(index, &mut tally).expect("a start");
+            state.run_without_faults(&mut tally);
+        }
 
-            for _ in 0..300 {
-                let first = state.moves().first().copied().expect("time can always advance");
-                state = state.after(first, &mut tally).expect("no invariant is broken");
-            }
+        // The initial partitions could not have started with this policy.
+        if scenario.has_disks {
+            state.wait_for_lost_partitions(&mut tally);
         }
 
         assert_eq!(state.unconverged_reason(), None, "the initial ring has not converged");
         state.budget = scenario.budget;
         state
+    }
+
+    fn run_without_faults(&mut self, tally: &mut Tally) {
+        for _ in 0..300 {
+            let first = self.moves().first().copied().expect("time can always advance");
+            *self = self.after(first, tally).expect("no invariant is broken");
+        }
+    }
+
+    fn wait_for_lost_partitions(&mut self, tally: &mut Tally) {
+        let mut config = RingConfig::default();
+        config.consistency = Consistency::Quorum;
+        config.on_loss = OnLoss::Wait;
+
+        let record = Record::Config(Ok(config));
+        let revision = self.kv.make_mut().put(&Key::Config, &record, self.now);
+
+        self.publish(&Update { key: Key::Config, revision, record }, tally).expect("a change of the settings");
+        self.run_without_faults(tally);
     }
 
     /// Starts a new incarnation of a node.
@@ -409,11 +452,12 @@ impl State {
         node.session += 1;
 
         let incarnation = (index as u64) << 8 | u64::from(node.session);
+        let storage_id = if self.scenario.has_disks { index as u64 + 1 } else { 0 };
         let identity = Identity {
             weight: if index + 1 == NODES { self.scenario.weight } else { 1 },
             version: self.scenario.versions.map_or("", |versions| versions[index]).to_owned(),
             replicates: self.scenario.versions.is_some(),
-            ..identity(node.name.clone(), Uuid::from_u128(u128::from(incarnation)), PARTITIONS)
+            ..identity(node.name.clone(), Uuid::from_u64_pair(storage_id, incarnation), PARTITIONS)
         };
 
         let mut machine = Machine::new(identity, timing(), now);
@@ -424,7 +468,8 @@ impl State {
         node.machine = Some(machine);
 
         let updates = self.kv.snapshot(|key| !matches!(key, Key::Lease(_)));
-        self.watch(index, SimWatchItem::Snapshot { all: false, updates });
+        let updates = updates.into_iter().map(|update| self.kv.extend(update)).collect();
+        self.watch(index, SimWatchItem::RingSnapshot(updates));
         self.watch_leases(index, scope);
 
         self.step(index, Input::Connection(true), tally)
@@ -453,7 +498,7 @@ impl State {
         let node = self.nodes[index].make_mut();
 
         node.scope = Some(scope);
-        node.leases = VecDeque::from([TimedDelivery { from, by, item: SimWatchItem::Snapshot { all, updates } }]);
+        node.leases = VecDeque::from([TimedDelivery { from, by, item: SimWatchItem::LeaseSnapshot { all, updates } }]);
     }
 
     pub(super) fn post(&mut self, index: usize, from: Time, item: InboxItem) {

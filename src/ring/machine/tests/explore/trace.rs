@@ -11,8 +11,10 @@ fn change(update: &Update) -> String {
 
 fn watched(watched: &SimWatchItem) -> String {
     match watched {
-        SimWatchItem::Snapshot { updates, .. } => format!("all of {} keys", updates.len()),
-        SimWatchItem::Change(update) => change(update),
+        SimWatchItem::LeaseSnapshot { updates, .. } => format!("all of {} keys", updates.len()),
+        SimWatchItem::RingSnapshot(updates) => format!("all of {} keys", updates.len()),
+        SimWatchItem::LeaseChange(update) => change(update),
+        SimWatchItem::RingChange(extended) => change(&extended.update),
     }
 }
 

@@ -43,6 +43,8 @@ pub(super) enum Move {
     Join,
     /// A process dies.
     Crash(u8),
+    /// A process dies, and the next one starts from its files.
+    Restart(u8),
     /// A process pauses.
     Pause(u8),
     /// A paused process resumes.
@@ -63,6 +65,15 @@ enum HeartbeatFate {
 
 fn byte(index: usize) -> u8 {
     u8::try_from(index).expect("the index fits in a u8")
+}
+
+fn watch_input(item: SimWatchItem) -> Input {
+    match item {
+        SimWatchItem::LeaseSnapshot { all, updates } => Input::LeaseSnapshot { all, leases: updates },
+        SimWatchItem::LeaseChange(update) => Input::LeaseChange(update),
+        SimWatchItem::RingSnapshot(updates) => Input::RingSnapshot(updates),
+        SimWatchItem::RingChange(update) => Input::RingChange(update),
+    }
 }
 
 impl State {
@@ -87,7 +98,7 @@ impl State {
         match step {
             Move::LoseResponse(_) | Move::Defer(_) | Move::TickDeferring(_) | Move::TickPausing(_) => true,
             Move::Join | Move::Crash(_) | Move::Pause(_) | Move::TimeOutResponse(..) => true,
-            Move::Drain(_) | Move::Withdraw(_) | Move::Decline(..) => true,
+            Move::Drain(_) | Move::Withdraw(_) | Move::Restart(_) | Move::Decline(..) => true,
             Move::Arrive(number) => self.writes[usize::from(number)].stray,
             _ => false,
         }
@@ -200,6 +211,7 @@ impl State {
 
             if node.runs() && (idle || reached || writes || self.nodes.iter().any(awaited)) {
                 moves.extend((self.budget.crashes > 0).then_some(Move::Crash(byte(index))));
+                moves.extend((self.budget.restarts > 0).then_some(Move::Restart(byte(index))));
                 moves.extend((self.budget.pauses > 0).then_some(Move::Pause(byte(index))));
                 moves.extend((self.budget.withdrawals > 0).then_some(Move::Withdraw(byte(index))));
                 moves.extend((self.budget.drains > 0).then_some(Move::Drain(byte(index))));
@@ -239,23 +251,13 @@ impl State {
                 let node = self.nodes[usize::from(index)].make_mut();
                 let Some(watched) = node.ring.pop_front() else { return Ok(()) };
 
-                let input = match watched.item {
-                    SimWatchItem::Snapshot { updates, .. } => Input::RingSnapshot(updates),
-                    SimWatchItem::Change(update) => Input::RingChange(update),
-                };
-
-                self.step(usize::from(index), input, tally)
+                self.step(usize::from(index), watch_input(watched.item), tally)
             }
             Move::Leases(index) => {
                 let node = self.nodes[usize::from(index)].make_mut();
                 let Some(watched) = node.leases.pop_front() else { return Ok(()) };
 
-                let input = match watched.item {
-                    SimWatchItem::Snapshot { all, updates } => Input::LeaseSnapshot { all, leases: updates },
-                    SimWatchItem::Change(update) => Input::LeaseChange(update),
-                };
-
-                self.step(usize::from(index), input, tally)
+                self.step(usize::from(index), watch_input(watched.item), tally)
             }
             Move::Inbox(index, number) => self.receive(usize::from(index), usize::from(number), false, tally),
             Move::TimeOutResponse(index, number) => self.receive(usize::from(index), usize::from(number), true, tally),
@@ -289,6 +291,12 @@ impl State {
                 self.end(usize::from(index));
 
                 Ok(())
+            }
+            Move::Restart(index) => {
+                self.budget.restarts -= 1;
+                self.end(usize::from(index));
+
+                self.start(usize::from(index), tally)
             }
             Move::Pause(index) => {
                 self.pause(usize::from(index), tally);
@@ -366,9 +374,9 @@ impl State {
                 // The owner learns of the failure from the plan.
                 None => return Ok(()),
             },
-            InboxItem::Recovered { partition, epoch, mut survivors } => {
+            InboxItem::Recovered { partition, epoch, mut survivors, terms } => {
                 survivors.retain(|id| self.machine_of(id).is_some());
-                Input::Recovered { partition, epoch, result: Ok(survivors) }
+                self.finish_recovery(partition, epoch, survivors, terms, tally)?
             }
             InboxItem::Refilled(request) if self.machine_of(&request.to).is_some_and(supports_refills) => {
                 tally.count(if request.is_forced { CoverageEvent::Forced } else { CoverageEvent::Refilled });

@@ -78,7 +78,7 @@ impl World {
     fn trace_input(&mut self, process: usize, input: &Input) {
         if !matches!(input, Input::Wake | Input::Cas { .. } | Input::LeaseChange(_)) {
             self.trace(|| match input {
-                Input::RingChange(update) => {
+                Input::RingChange(crate::coord::ExtendedUpdate { update, .. }) => {
                     format!("p{} sees {} {}", process + 1, update.key.text(), super::store::brief(&update.record))
                 }
                 Input::RingSnapshot(updates) => format!("p{} sees the ring, {} keys", process + 1, updates.len()),
@@ -134,7 +134,7 @@ impl World {
             Action::Replicate { op, partition, epoch, copies } => {
                 self.replicate(process, op, partition, epoch, copies);
             }
-            Action::Recover { partition, epoch, survivors } => self.recover(process, partition, epoch, &survivors),
+            Action::Recover { partition, epoch, survivors, .. } => self.recover(process, partition, epoch, &survivors),
             Action::Copy { partition, epoch, wanted } => self.set_replica_wanted(process, partition, epoch, wanted)?,
             Action::Route { .. } | Action::Unsubscribe { .. } | Action::Vacancy { .. } => {}
             Action::Emit(_) | Action::Finish(_) => {}

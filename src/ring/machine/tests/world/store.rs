@@ -244,7 +244,7 @@ impl World {
             return Ok(());
         }
 
-        let input = if lease { Input::LeaseChange(update) } else { Input::RingChange(update) };
+        let input = if lease { Input::LeaseChange(update) } else { Input::RingChange(update.into()) };
         self.deliver(process, session, input)
     }
 
@@ -260,7 +260,7 @@ impl World {
 
         watcher.ring_live = true;
         watcher.ring_floor = at;
-        self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::RingSnapshot(updates) });
+        self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::ring_snapshot(updates) });
     }
 
     /// Starts the lease watch.

@@ -1,0 +1,200 @@
+//! Keeps a replica on disk while a full sync replaces it.
+//!
+//! A full sync begins by erasing the replica. If the in-sync set is too small, that replica may be the only one besides
+//! the owner's, so the node first saves it as a *fallback*. A takeover that interrupts the sync loads the fallback. The
+//! file is removed once the new replica has a checkpoint. Start at `Wal::save_fallback`.
+//!
+//! # Format 1
+//!
+//! `<ring>.<node>.<partition>.prev` is a snapshot file (see `snapshot`) that no log continues.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::files::{DataDir, at, if_present, paths_in};
+use super::snapshot::{FileError, SnapshotMeta, SnapshotReader, SnapshotWriter, boot_clock};
+use super::wal::Wal;
+use crate::node::base::{NodeParts, RingShape};
+use crate::replica::{Bounds, Follower};
+use crate::types::{Epoch, PartitionId, Version};
+
+const EXTENSION: &str = "prev";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fallback {
+    /// The file is to be written.
+    Wanted,
+    /// The file holds the replica, which is at this version and has not been erased yet.
+    Current(Version),
+    /// The replica has been erased since.
+    Needed,
+    /// The file is to be removed.
+    Obsolete,
+}
+
+pub(super) type Fallbacks = BTreeMap<PartitionId, Fallback>;
+
+fn path(dir: &DataDir, partition: PartitionId) -> PathBuf {
+    dir.path(&format!("{partition}.{EXTENSION}"))
+}
+
+/// The fallbacks that the previous process has left. Blocks.
+pub(super) fn list(dir: &DataDir) -> io::Result<Fallbacks> {
+    let partition_of = |path: &Path| {
+        let name = path.file_name()?.to_str()?.strip_prefix(&dir.prefix)?.strip_suffix(EXTENSION)?;
+        name.strip_prefix('.')?.strip_suffix('.')?.parse().ok().map(PartitionId::new)
+    };
+
+    Ok(paths_in(&dir.folder)?.iter().filter_map(|path| Some((partition_of(path)?, Fallback::Needed))).collect())
+}
+
+/// Blocks.
+pub(super) fn remove(dir: &DataDir, partition: PartitionId) -> io::Result<()> {
+    let path = path(dir, partition);
+    if_present(std::fs::remove_file(&path)).map(drop).map_err(at(&path))
+}
+
+impl Wal {
+    /// Has the replica, which is at `version`, saved soon. Returns whether that has been done, or is impossible.
+    pub(in crate::node) fn save_fallback(&self, partition: PartitionId, version: Version) -> bool {
+        if self.durability_problem().is_some() {
+            return true;
+        }
+
+        let mut state = self.state();
+        if state.fallbacks.get(&partition) == Some(&Fallback::Current(version)) {
+            return true;
+        }
+
+        state.fallbacks.insert(partition, Fallback::Wanted);
+        self.checkpoint_wanted.notify_one();
+
+        false
+    }
+
+    pub(in crate::node) fn has_fallback(&self, partition: PartitionId) -> bool {
+        self.state().fallbacks.get(&partition) == Some(&Fallback::Needed)
+    }
+
+    /// Has the fallback removed, because no claim lists this node any more.
+    pub(in crate::node) fn discard_fallback(&self, partition: PartitionId) {
+        self.state().fallbacks.entry(partition).and_modify(|fallback| *fallback = Fallback::Obsolete);
+    }
+
+    /// Blocks.
+    pub(in crate::node) fn read_fallback(&self, partition: PartitionId) -> io::Result<Option<Vec<u8>>> {
+        let path = path(&self.dir, partition);
+        if_present(std::fs::read(&path)).map_err(at(&path))
+    }
+
+    /// Loads the `content` of a fallback into the service. After an error, the service may hold a part of it.
+    pub(in crate::node) fn load_fallback(
+        &self,
+        parts: &NodeParts,
+        bounds: Bounds,
+        partition: PartitionId,
+        content: &[u8],
+    ) -> Result<Follower, String> {
+        let shape = self.shape();
+        let reader = SnapshotReader {
+            service: &*parts.service,
+            shape: Some(&shape),
+            bounds,
+            boot_clock: boot_clock(parts),
+            machine: &*self.dir.machine,
+        };
+
+        let loaded = reader.read(content, partition).map_err(|error| error.to_string())?;
+        if loaded.is_from_earlier_boot {
+            self.rebooted.insert(partition);
+        }
+
+        Ok(loaded.follower)
+    }
+}
+
+/// One pass over the fallbacks, on the thread that writes checkpoints. All methods block.
+pub(super) struct FallbackPass<'a> {
+    pub(super) wal: &'a Wal,
+    pub(super) position: &'a dyn Fn(PartitionId) -> Option<(Epoch, Version)>,
+    pub(super) parts: &'a NodeParts,
+    pub(super) shape: &'a RingShape,
+}
+
+impl FallbackPass<'_> {
+    /// Writes the files that are wanted, and removes those that are not needed any more.
+    pub(super) fn run(&self) {
+        let fallbacks = self.wal.state().fallbacks.clone();
+
+        for (partition, fallback) in fallbacks {
+            let result = match fallback {
+                Fallback::Wanted => self.write(partition),
+                _ if self.is_obsolete(partition, fallback) => self.remove(partition, fallback),
+                _ => Ok(()),
+            };
+
+            if let Err(error) = result {
+                tracing::warn!(%partition, %error, "cannot keep a replica on disk during its full sync");
+            }
+        }
+    }
+
+    /// A failure does not hold up the full sync, because this is then the bad disk.
+    fn write(&self, partition: PartitionId) -> Result<(), FileError> {
+        let Some((promised, version)) = (self.position)(partition) else { return Ok(()) };
+
+        let result = self.write_file(partition, promised, version);
+        self.replace(partition, Fallback::Wanted, Some(Fallback::Current(version)));
+
+        result
+    }
+
+    fn write_file(&self, partition: PartitionId, promised: Epoch, at: Version) -> Result<(), FileError> {
+        let dir = &*self.wal.dir;
+        let writer = SnapshotWriter { incarnation: uuid::Uuid::nil(), dir, parts: self.parts, shape: self.shape };
+        let is_from_earlier_boot = self.wal.rebooted.contains(partition);
+        let meta = SnapshotMeta { promised, at, replay_from: None, is_from_earlier_boot };
+        let staged = writer.stage(partition, &meta, None)?;
+
+        let is_unchanged = (self.position)(partition).is_some_and(|(_, version)| version == at);
+        let is_wanted = self.wal.state().fallbacks.get(&partition) == Some(&Fallback::Wanted);
+
+        if let Some(staged) = staged.filter(|_| is_unchanged && is_wanted) {
+            staged.commit_as(&path(dir, partition))?;
+            dir.sync()?;
+        }
+
+        Ok(())
+    }
+
+    fn is_obsolete(&self, partition: PartitionId, fallback: Fallback) -> bool {
+        match fallback {
+            Fallback::Wanted => false,
+            Fallback::Current(saved) => (self.position)(partition).is_some_and(|(_, version)| version != saved),
+            Fallback::Needed => self.wal.has_checkpoint(&[partition]) == [true],
+            Fallback::Obsolete => true,
+        }
+    }
+
+    fn remove(&self, partition: PartitionId, fallback: Fallback) -> Result<(), FileError> {
+        if self.replace(partition, fallback, None) {
+            remove(&self.wal.dir, partition)?;
+        }
+
+        Ok(())
+    }
+
+    /// Returns `false`, and changes nothing, if another thread has changed the state meanwhile.
+    fn replace(&self, partition: PartitionId, expected: Fallback, next: Option<Fallback>) -> bool {
+        let fallbacks = &mut self.wal.state().fallbacks;
+        if fallbacks.get(&partition) != Some(&expected) {
+            return false;
+        }
+
+        fallbacks.remove(&partition);
+        fallbacks.extend(next.map(|next| (partition, next)));
+
+        true
+    }
+}

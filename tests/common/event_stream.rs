@@ -25,11 +25,28 @@ impl EventStream {
     }
 
     pub async fn open(url: &str, headers: &[(&str, &str)]) -> Self {
+        Self::try_open(url, headers).await.unwrap()
+    }
+
+    pub async fn try_open(url: &str, headers: &[(&str, &str)]) -> Result<Self, String> {
         let request = headers.iter().fold(Request::get(url), |request, (name, value)| request.header(*name, *value));
         let client = Client::builder(TokioExecutor::new()).build_http();
         let response = client.request(request.body(Full::<Bytes>::default()).unwrap());
 
-        Self::new(timeout(LIMIT, response).await.unwrap().unwrap())
+        let response = timeout(LIMIT, response).await.map_err(|_| format!("{url}: no response within {LIMIT:?}"))?;
+        response.map(Self::new).map_err(|error| format!("{url}: {error:?}"))
+    }
+
+    /// Removes the next event or comment from `text`. Returns `None` if the stream ends, breaks or falls silent.
+    pub async fn take_event(&mut self) -> Option<String> {
+        loop {
+            if let Some(end) = self.text.find("\n\n") {
+                return Some(self.text.drain(..end + 2).collect());
+            }
+
+            let frame = timeout(LIMIT, self.body.frame()).await.ok()??.ok()?;
+            self.text += &String::from_utf8_lossy(frame.data_ref()?);
+        }
     }
 
     /// Reads until `text` has arrived. Returns false if the stream ends before.

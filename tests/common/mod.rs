@@ -13,6 +13,7 @@ pub mod nats_server;
 pub mod node;
 pub mod ports;
 pub mod postgres;
+pub mod preload;
 pub mod proxy;
 pub mod recorder;
 pub mod release;

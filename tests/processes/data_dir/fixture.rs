@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use crate::common::cli::{PROGRAM, selected_program};
 use crate::common::cluster::Cluster;
 use crate::common::node::NodeProcess;
+use crate::common::preload;
 use crate::eventually::eventually;
 use crate::http::Http;
 
@@ -21,24 +22,10 @@ pub const KEYS: Range<usize> = 0..20;
 /// Enables the write-ahead log.
 pub const LOG: &[&str] = &["--snapshot-interval", "10s"];
 
-/// Builds `disk_faults.c` with the compiler that also links Rust programs.
 fn fault_library() -> &'static Path {
     static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
 
-    LIBRARY.get_or_init(|| {
-        let source = crate::cli::root().join("tests/processes/data_dir/disk_faults.c");
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        std::fs::create_dir_all(folder).unwrap();
-
-        // Renamed into place, because another test process may be using the library.
-        let built = tempfile::NamedTempFile::new_in(folder).unwrap().into_temp_path();
-        let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&built).arg(source).status().unwrap();
-        assert!(status.success());
-
-        let library = folder.join("disk_faults.so");
-        built.persist(&library).unwrap();
-        library
-    })
+    LIBRARY.get_or_init(|| preload::build("tests/processes/data_dir/disk_faults.c"))
 }
 
 pub struct DataDirs {

@@ -115,6 +115,13 @@ impl WorkerRing {
         self.poll(arguments, text, |output| output.lines().find(|line| line.contains(text)).map(str::to_owned)).await
     }
 
+    /// Repeats a command until its output has all these texts, and returns that output.
+    pub async fn wait_for_output(&self, arguments: &str, texts: &[&str]) -> String {
+        let find = |output: &str| texts.iter().all(|text| output.contains(text)).then(|| output.to_owned());
+
+        self.poll(arguments, &texts.join(", "), find).await
+    }
+
     pub async fn stream_status(&self) -> Value {
         serde_json::from_str(&self.run("stream status --json", 0).await).unwrap()
     }

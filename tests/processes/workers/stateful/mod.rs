@@ -15,6 +15,7 @@ mod jobs;
 mod older_members;
 mod operators;
 mod recipes;
+mod recovery;
 mod renamed_nodes;
 mod saga;
 mod schema;

@@ -74,6 +74,7 @@ tests_from!(
     from_0_7,
     V0_7,
     [
+        the_durability_line_mentions_an_older_release_until_the_last_node_is_upgraded,
         the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run,
         this_version_recovers_from_the_releases_snapshots_and_log,
         the_release_recovers_from_this_versions_snapshots_and_log,
@@ -451,6 +452,36 @@ async fn the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_ha
     }
 
     assert!(!error.contains("safe to retry"), "{error}");
+}
+
+async fn the_durability_line_mentions_an_older_release_until_the_last_node_is_upgraded(release: Release) {
+    const NAMES: [&str; 3] = ["w1", "w2", "w3"];
+
+    let fixture = StatefulFixture::new().await;
+    let spawn = |program: &Path, name: &str| {
+        let flags = format!("--partitions 3 --lease 30s --consistency quorum --data-dir {}", fixture.path(name));
+        NodeProcess::spawn_command(name, fixture.command(program, name, &flags))
+    };
+
+    let mut nodes = NAMES.map(|name| spawn(&release.program(), name));
+    settled(&nodes.each_ref()).await;
+
+    for (index, name) in NAMES.into_iter().enumerate() {
+        let line = fixture.billing.wait_for_line("status", "older release").await;
+        assert!(line.trim_start().starts_with("durability"), "{line}");
+
+        drain(&nodes[index]).await;
+        nodes[index] = spawn(Path::new(PROGRAM), name);
+        settled(&nodes.each_ref()).await;
+
+        assert_eq!(fixture.add("a", name).await, index as u64 + 1);
+    }
+
+    eventually(LIMIT, "the durability line mentions no older release", || async {
+        let line = fixture.billing.wait_for_line("status", "durability").await;
+        if line.contains("older release") { Err(line) } else { Ok(()) }
+    })
+    .await;
 }
 
 async fn a_watch_names_the_cause_until_its_owner_is_upgraded(release: Release) {

@@ -1,0 +1,339 @@
+//! Three nodes with data directories lose no acknowledged call to one node's disk or clock, in whatever order they stop
+//! and return.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use futures::future::join_all;
+use hyper::Method;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::fixture::{SCRIPTED, StatefulRing};
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::node::NodeProcess;
+use crate::workers::fixture::{LIMIT, get};
+
+const NODES: [&str; 3] = ["w1", "w2", "w3"];
+const KEYS: usize = 10;
+
+/// A ring at `quorum` whose nodes have data directories.
+struct DurableRing {
+    ring: StatefulRing,
+    flags: &'static str,
+}
+
+impl DurableRing {
+    async fn start(flags: &'static str) -> Self {
+        let mut durable = Self { ring: StatefulRing::new().await, flags };
+
+        for name in NODES {
+            durable.spawn(name);
+        }
+
+        durable.ring.settled().await;
+        durable
+    }
+
+    fn data_dir(&self, name: &str) -> PathBuf {
+        self.ring.folder_of(name).join("data")
+    }
+
+    fn command(&self, name: &str) -> Command {
+        let common = "--partitions 8 --consistency quorum --worker-timeout 20s";
+        let flags = format!("{common} --data-dir {} {}", self.data_dir(name).display(), self.flags);
+
+        self.ring.command(name, &flags, SCRIPTED)
+    }
+
+    fn spawn(&mut self, name: &str) -> &NodeProcess {
+        let command = self.command(name);
+        self.ring.cluster.spawn_command(name, command)
+    }
+
+    /// Kills the nodes together, so that none of them sees another one fail.
+    fn crash(&mut self, names: &[&str]) {
+        let nodes = Vec::from_iter(names.iter().map(|name| self.ring.cluster.take(name)));
+
+        nodes.iter().for_each(|node| node.signal(Signal::KILL));
+        nodes.iter().for_each(NodeProcess::kill9);
+    }
+
+    /// Increments `keys` keys through `w1`, retrying under the request ID. Returns the counts in the replies.
+    async fn increment(&self, keys: usize, request_id: &str) -> Vec<u64> {
+        let increment = async |key: usize| {
+            let body = json!({ "key": format!("k{key}"), "by": 1 });
+            self.call_until_ok("add", request_id, &body).await["count"].as_u64().unwrap()
+        };
+
+        join_all((0..keys).map(increment)).await
+    }
+
+    async fn call_until_ok(&self, operation: &str, request_id: &str, body: &Value) -> Value {
+        let url = self.ring.node("w1").url(&format!("/v1/call/{operation}")).await;
+        let headers = [("Idempotency-Key", request_id)];
+
+        eventually(LIMIT, &format!("{operation} succeeds for {body}"), || async {
+            let answer = Http::new().request_with(Method::POST, &url, &headers, Some(body.to_string().into())).await?;
+            if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
+        })
+        .await
+    }
+
+    /// Asserts that each key has had exactly `count` increments, and takes another.
+    async fn assert_counts(&self, count: u64) {
+        assert_eq!(self.increment(KEYS, "check").await, [count + 1; KEYS], "acknowledged calls are lost or repeated");
+    }
+
+    async fn assert_rejects_calls(&self) {
+        let answer = self.ring.call("w1", "add", &json!({ "key": "rejected", "by": 1 })).await;
+        assert!([503, 504].contains(&answer.status), "{} {}", answer.status, answer.text());
+    }
+
+    /// Waits until `w1` has taken over all partitions, and is their only in-sync replica.
+    async fn wait_until_alone(&self) {
+        eventually(LIMIT, "w1 holds all partitions alone", || async {
+            let overview = get(self.ring.node("w1"), "/v1/overview").await.json();
+            let is_alone = |partition: &Value| partition["served"] == true && partition["in_sync"] == json!(["w1"]);
+
+            let partitions = &overview["partitions"];
+            partitions.as_array().unwrap().iter().all(is_alone).then_some(()).ok_or_else(|| partitions.to_string())
+        })
+        .await;
+    }
+}
+
+/// Copies a running node's files as of one moment, as a snapshot of its volume does.
+fn take_volume_snapshot(node: &NodeProcess, data_dir: &Path, snapshot: &Path) {
+    node.sigstop();
+    let copied = Command::new("cp").arg("-Rp").args([data_dir, snapshot]).status().unwrap();
+    node.sigcont();
+
+    assert!(copied.success());
+}
+
+/// All nodes have crashed after two increments, and the volume of `w1` has been restored to a snapshot between them.
+async fn after_crash_with_old_volume() -> DurableRing {
+    let mut durable = DurableRing::start("--sync").await;
+    let data_dir = durable.data_dir("w1");
+    let snapshot = data_dir.with_extension("snapshot");
+    durable.increment(KEYS, "before-the-snapshot").await;
+
+    take_volume_snapshot(durable.ring.node("w1"), &data_dir, &snapshot);
+    durable.increment(KEYS, "after-the-snapshot").await;
+    durable.crash(&NODES);
+
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::rename(&snapshot, &data_dir).unwrap();
+
+    durable
+}
+
+#[tokio::test]
+async fn the_ring_recovers_from_two_crashed_nodes_after_the_last_one_has_lost_its_disk() {
+    let mut durable = DurableRing::start("--sync").await;
+    durable.increment(KEYS, "first").await;
+
+    durable.crash(&["w2", "w3"]);
+    durable.wait_until_alone().await;
+    durable.assert_rejects_calls().await;
+
+    // A drain would record the last write in the claims, which shows that the other nodes' files are complete.
+    durable.crash(&["w1"]);
+    std::fs::remove_dir_all(durable.data_dir("w1")).unwrap();
+
+    for name in NODES {
+        durable.spawn(name);
+    }
+
+    durable.assert_counts(1).await;
+    durable.ring.settled().await;
+}
+
+#[tokio::test]
+async fn a_node_that_returns_first_with_a_recent_snapshot_of_its_volume_undoes_no_call() {
+    /// Six leases, which is longer than a takeover waits for a majority of the replicas.
+    const HEAD_START: Duration = Duration::from_secs(18);
+
+    let mut durable = after_crash_with_old_volume().await;
+
+    durable.spawn("w1").wait_log("http listening", LIMIT).await;
+    tokio::time::sleep(HEAD_START).await;
+
+    durable.spawn("w2");
+    durable.spawn("w3");
+    durable.ring.settled().await;
+    durable.assert_counts(2).await;
+}
+
+#[tokio::test]
+async fn nodes_that_each_start_when_the_previous_one_is_ready_recover_all_calls() {
+    let mut durable = DurableRing::start("--sync").await;
+    durable.increment(KEYS, "first").await;
+    durable.crash(&NODES);
+
+    for name in NODES {
+        durable.spawn(name).wait_ready(LIMIT).await;
+    }
+
+    durable.ring.settled().await;
+    durable.assert_counts(1).await;
+}
+
+#[tokio::test]
+async fn the_only_node_that_returns_waits_until_the_operator_forgets_another() {
+    let mut durable = DurableRing::start("--sync").await;
+    durable.increment(KEYS, "first").await;
+    durable.crash(&NODES);
+
+    durable.spawn("w1").wait_ready(LIMIT).await;
+    let billing = &durable.ring.billing;
+
+    let status = billing.wait_for_output("status", &["nats-ring forget w", "w2", "w3"]).await;
+    let partitions = get(durable.ring.node("w1"), "/v1/overview").await.json()["partitions"].take();
+    assert!(partitions.as_array().unwrap().iter().all(|partition| partition["served"] == false), "{status}");
+    durable.assert_rejects_calls().await;
+
+    billing.run("forget w2", 0).await;
+    durable.wait_until_alone().await;
+
+    let status = billing.wait_for_output("status", &["partitions"]).await;
+    assert!(!status.contains("nats-ring forget"), "{status}");
+
+    durable.spawn("w4");
+    durable.assert_counts(1).await;
+}
+
+#[tokio::test]
+async fn a_node_that_returns_after_the_operator_has_ended_the_wait_keeps_its_later_writes() {
+    for command in ["forget w2", "consistency eventual"] {
+        let mut durable = after_crash_with_old_volume().await;
+
+        durable.spawn("w1").wait_ready(LIMIT).await;
+        durable.ring.billing.wait_for_output("status", &["nats-ring forget w"]).await;
+        durable.ring.billing.run(command, 0).await;
+        durable.wait_until_alone().await;
+
+        durable.spawn("w3");
+        durable.ring.billing.wait_for_output("alerts", &["unused-files", "w3"]).await;
+    }
+}
+
+#[tokio::test]
+async fn nodes_that_have_run_without_their_volumes_resume_from_them() {
+    let mut durable = DurableRing::start("--sync").await;
+    durable.increment(KEYS, "first").await;
+    durable.crash(&NODES);
+
+    for name in NODES {
+        let data_dir = durable.data_dir(name);
+
+        std::fs::rename(&data_dir, data_dir.with_extension("volume")).unwrap();
+        durable.spawn(name);
+    }
+
+    durable.ring.billing.wait_for_output("status", &["start those nodes with their files", "3 active"]).await;
+    durable.assert_rejects_calls().await;
+
+    for name in NODES {
+        let data_dir = durable.data_dir(name);
+        durable.ring.cluster.take(name).drain(LIMIT).await;
+
+        std::fs::remove_dir_all(&data_dir).unwrap();
+        std::fs::rename(data_dir.with_extension("volume"), &data_dir).unwrap();
+        durable.spawn(name);
+    }
+
+    durable.assert_counts(1).await;
+}
+
+/// Only Linux has a boot ID.
+#[cfg(target_os = "linux")]
+mod reboot {
+    use std::time::SystemTime;
+
+    use super::*;
+    use crate::common::preload;
+
+    const KEYS: usize = 30;
+    const TIMER_SECONDS: f64 = 1800.0;
+    const CLOCK_AHEAD: Duration = Duration::from_secs(3600);
+    const BOOT_ID: &str = "00000000-0000-4000-8000-000000000001";
+
+    /// Starts a node on a machine that has a new boot ID, and whose wall clock is ahead.
+    async fn start_rebooted(durable: &mut DurableRing, name: &str) {
+        let id_file = durable.ring.folder_of(name).join("boot_id");
+        std::fs::write(&id_file, BOOT_ID).unwrap();
+
+        let mut command = durable.command(name);
+        command.env("LD_PRELOAD", preload::build("tests/processes/workers/stateful/reboot.c"));
+        command.env("REBOOT_ID_FILE", id_file).env("REBOOT_SECONDS_AHEAD", CLOCK_AHEAD.as_secs().to_string());
+
+        let line = durable.ring.cluster.spawn_command(name, command).wait_log("lease acquired", LIMIT).await;
+        let logged_at = humantime::parse_rfc3339(line.split_whitespace().next().unwrap()).unwrap();
+        assert!(logged_at > SystemTime::now() + CLOCK_AHEAD / 2, "the clock is not ahead: {line}");
+
+        let has_boot_id =
+            |file: PathBuf| String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).contains(BOOT_ID);
+        let mut files = std::fs::read_dir(durable.data_dir(name)).unwrap().map(|file| file.unwrap().path());
+        assert!(files.any(has_boot_id), "the node has not seen the new boot ID");
+    }
+
+    #[tokio::test]
+    async fn a_clock_that_is_ahead_after_a_reboot_fires_no_timer_and_repeats_no_call() {
+        let mut durable = DurableRing::start("--lease 10s").await;
+        let timer_keys = Vec::from_iter((0..KEYS).map(|number| format!("timer{number}")));
+
+        for key in &timer_keys {
+            let response = json!({ "timer": TIMER_SECONDS, "reply": {} }).to_string();
+            durable.call_until_ok("respond", "timer", &json!({ "key": key, "text": response })).await;
+        }
+
+        durable.increment(KEYS, "retried").await;
+
+        durable.ring.cluster.take("w3").drain(LIMIT).await;
+        start_rebooted(&mut durable, "w3").await;
+        durable.ring.settled().await;
+
+        let counts = durable.increment(KEYS, "retried").await;
+        let repeated = counts.iter().filter(|count| **count != 1).count();
+
+        let ring = &durable.ring;
+        let report = async |key: &String| get(ring.node("w1"), &format!("/v1/state/{key}")).await.json();
+        let reports = join_all(timer_keys.iter().map(report)).await;
+        let early = reports.iter().filter(|report| report["timer"].as_f64() < Some(TIMER_SECONDS - 300.0)).count();
+
+        assert!(early + repeated == 0, "of {KEYS} each, {early} timers are early and {repeated} calls ran twice");
+
+        let owners = join_all(timer_keys.iter().map(|key| ring.owner("w1", key))).await;
+        assert!(owners.iter().any(|owner| owner == "w3"), "the rebooted node owns no timer");
+    }
+
+    #[tokio::test]
+    async fn drained_nodes_that_start_in_order_after_a_reboot_need_no_full_sync() {
+        let mut durable = DurableRing::start("").await;
+
+        // These keys reach every partition.
+        durable.increment(KEYS, "first").await;
+
+        for name in NODES.iter().rev() {
+            durable.ring.cluster.take(name).drain(LIMIT).await;
+        }
+
+        for name in ["w1", "w2"] {
+            start_rebooted(&mut durable, name).await;
+            durable.ring.node(name).wait_ready(LIMIT).await;
+        }
+
+        durable.assert_counts(1).await;
+
+        for name in ["w1", "w2"] {
+            let metrics = get(durable.ring.node(name), "/metrics").await.text();
+            let sent = metrics.lines().find(|line| line.starts_with("nats_ring_copied_bytes_total")).unwrap();
+
+            assert!(sent.ends_with(" 0"), "{sent}");
+        }
+    }
+}

@@ -197,10 +197,10 @@ large: install build-release ### start-up time and cost of a large ring; NODES=1
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \
 		BUSY='$(BUSY)' IDLE='$(IDLE)' $(BENCH_CARGO) bench --profile test --locked --bench servers -- large_rings
 
-faults: install build-release ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7
+faults: install build-release ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7 WORKLOAD=cache|state
 	$(TEST_CARGO) build --locked --example fenced_writer
-	MINUTES='$(MINUTES)' SEED='$(SEED)' PLANT='$(PLANT)' NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' \
-		$(TEST_CARGO) test --locked --test campaign -- faults
+	MINUTES='$(MINUTES)' SEED='$(SEED)' PLANT='$(PLANT)' WORKLOAD='$(WORKLOAD)' WITHOUT='$(WITHOUT)' \
+		NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' $(TEST_CARGO) test --locked --test campaign -- faults
 
 busy: install build-release ### check that no node is evicted while other processes saturate the CPUs; MINUTES=5
 	MINUTES='$(MINUTES)' NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' \
@@ -343,9 +343,9 @@ bench-short: install
 	NATS_RING_BENCH_SHORT=1 $(BENCH_CARGO) bench --profile test --locked --bench servers -- \
 		named_writes overload plain_hops recovery switch
 
-# Two minutes of real faults, one minute on each topology.
+# Three minutes of real faults: the cache on each topology, and stateful workers with a bad disk.
 faults-short: install
-	MINUTES=2 SEED='$(or $(SEED),1)' $(TEST_CARGO) test --locked --test campaign -- faults
+	MINUTES=3 SEED='$(or $(SEED),1)' $(TEST_CARGO) test --locked --test campaign -- faults
 
 # Half a minute under full CPU load.
 busy-short: install

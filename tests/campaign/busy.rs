@@ -111,7 +111,7 @@ async fn under_load() -> Vec<String> {
         endpoints.write().unwrap().push((node.name.clone(), base));
     }
 
-    let observer = Observer::start(&server.url(), CACHE_RING, clock).await;
+    let observer = Observer::start(&server.url(), CACHE_RING, PARTITIONS, clock).await;
     let cores = std::thread::available_parallelism().unwrap().get();
     let burners: Vec<Burner> = (0..BURNERS_EACH * cores).map(|_| Burner::start()).collect();
     let clients = Clients::start_light(&[server.url()], &endpoints, clock, &history).await;

@@ -71,13 +71,17 @@ struct Client {
     stop: Arc<AtomicBool>,
 }
 
-/// All key names, ordered so that a key's partition is its index modulo the partition count.
+/// The names of all registers.
 pub fn keys() -> Vec<String> {
-    let count = PartitionCount::DEFAULT;
+    spread_keys("register", PartitionCount::DEFAULT)
+}
+
+/// Key names for all partitions, ordered so that a key's partition is its index modulo the partition count.
+pub fn spread_keys(prefix: &str, count: PartitionCount) -> Vec<String> {
     let partitions = usize::from(count.get());
     let mut found = vec![Vec::new(); partitions];
 
-    for key in (0..).map(|n| format!("register-{n}")) {
+    for key in (0..).map(|n| format!("{prefix}-{n}")) {
         let of = &mut found[KeyHash::Xxh3.partition(key.as_bytes(), count).index()];
         if of.len() < KEYS_EACH {
             of.push(key);
@@ -253,6 +257,7 @@ pub async fn read_all(name: &str, base: &str, clock: Clock, history: &History) -
 async fn over_http(http: &Http, base: &str, (key, level): (&str, &str), action: Action) -> ParsedResponse {
     let answer = match action {
         Action::Get => http.request(Method::GET, &format!("{base}/get?key={key}&consistency={level}"), None).await,
+        Action::Call(_) => unreachable!("only stateful clients call"),
         Action::Set(value) | Action::Append(value) => {
             http.post(&format!("{base}/set"), &json!({"key": key, "value": value, "consistency": level})).await
         }
@@ -273,6 +278,7 @@ async fn over_nats(client: &async_nats::Client, (key, level): (&str, &str), acti
     let (subject, body) = match action {
         Action::Get => (format!("{CACHE_RING}.get"), json!({ "key": key, "consistency": level })),
         Action::Set(value) => (format!("{CACHE_RING}.set"), json!({"key": key, "value": value, "consistency": level})),
+        Action::Call(_) => unreachable!("only stateful clients call"),
         Action::Append(value) => (format!("{WRITERS_RING}.write"), json!({"key": key, "value": value})),
     };
 

@@ -1,41 +1,41 @@
-//! The environment of a round: the NATS servers, the nodes of both rings, and a proxy on each link.
+//! The environment of a round: the NATS servers, the nodes of its rings, and a proxy on each link.
 //!
 //! Applies faults and planned changes. Tracks the running processes, unexpected exits, and the intervals in which a
 //! fault could explain a node's eviction.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use serde_json::json;
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 
 use crate::checker::ownership::Eviction;
-use crate::clients::{CACHE_RING, Endpoints, WRITERS_RING};
-use crate::common::cli::selected_program;
+use crate::clients::Endpoints;
 use crate::common::cluster::{Cluster, ServerSet};
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, MBIT, Proxy};
-use crate::common::sink::program;
+use crate::disks::Disks;
 use crate::exhaustion;
 use crate::faulty_node::{self, Hooks};
 use crate::history::{Clock, Moment, nanos};
-use crate::schedule::{
-    CLIENT_LINKS, Direction, Fault, Kind, LEASE, Planned, Stress, StressKind, Topology, first_nodes,
-};
-use crate::servers::{PASSWORD, Servers};
+use crate::rings::{Rings, SETTLE_LIMIT, is_writer};
+use crate::schedule::outages::Act;
+use crate::schedule::{CLIENT_LINKS, Direction, Fault, Kind, LEASE, Planned, Stress, StressKind, Topology};
+use crate::servers::Servers;
 
-/// Time allowed for the cache ring to recover after all faults are healed: two JetStream elections plus a margin.
-pub const SETTLE_LIMIT: Duration = Duration::from_secs(40);
 /// How long all nodes may report ready while one of them cannot execute a write.
 const READY_BUT_FAILING_LIMIT: Duration = Duration::from_secs(15);
 /// Number of keys written through each node to show that it serves. They are spread over all owners.
 const PROBE_KEYS: usize = 16;
 /// Time allowed for a node to drain. The node's own limit is 60 s.
 const LEAVE_LIMIT: Duration = Duration::from_secs(75);
+/// Time that a node has to drain during an outage, where no other may be left to take over. It is then killed.
+const GRACE: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Latency added in each direction on a slow link.
 const SLOWER: Duration = Duration::from_millis(60);
@@ -68,22 +68,20 @@ pub struct Environment {
     faulty_links: Option<Vec<Proxy>>,
     /// While `max_payload` is lowered, and until they are restarted: the nodes that have started under it.
     started_under_low_limit: Option<Vec<String>>,
-    data_dirs: tempfile::TempDir,
+    pub disks: Disks,
+    /// Signals the clients that a copy was taken, which will lack what they write next.
+    pub copied: Arc<Notify>,
     pub endpoints: Endpoints,
-    sink: String,
+    pub rings: Rings,
     logs: PathBuf,
     clock: Clock,
     reasons: Vec<Reason>,
     pub wrong: Vec<String>,
 }
 
-fn is_writer(name: &str) -> bool {
-    name.starts_with("writer")
-}
-
 impl Environment {
-    /// Starts the servers and the initial nodes of both rings, and waits until the cache ring is healthy.
-    pub async fn start(topology: Topology, sink: &str, logs: &Path, clock: Clock) -> Self {
+    /// Starts the servers.
+    pub async fn start(topology: Topology, rings: Rings, logs: &Path, clock: Clock) -> Self {
         std::fs::create_dir_all(logs).unwrap();
         let mut servers = Servers::start(topology, logs).await;
         let mut clients = Vec::new();
@@ -96,11 +94,10 @@ impl Environment {
         let leaving = Vec::new();
         let reasons = Vec::new();
         let wrong = Vec::new();
-        let sink = sink.to_owned();
         let logs = logs.to_owned();
         let endpoints = Endpoints::default();
 
-        let mut environment = Self {
+        Self {
             cluster: Cluster::new(servers, []).with_server_killed_first(),
             members,
             leaving,
@@ -109,22 +106,24 @@ impl Environment {
             held_connections: Vec::new(),
             faulty_links: None,
             started_under_low_limit: None,
-            data_dirs: tempfile::tempdir().unwrap(),
+            disks: Disks::new(),
+            copied: Arc::default(),
             endpoints,
-            sink,
+            rings,
             logs,
             clock,
             reasons,
             wrong,
-        };
+        }
+    }
 
-        let (nodes, writers) = first_nodes();
-        for name in nodes.iter().chain(&writers) {
-            environment.join(name).await;
+    /// Starts the initial nodes, and waits until they serve.
+    pub async fn start_nodes(&mut self, names: &[String]) {
+        for name in names {
+            self.join(name).await;
         }
 
-        environment.wait_settled().await;
-        environment
+        self.wait_settled().await;
     }
 
     /// The server URLs for each plain NATS client connection.
@@ -140,22 +139,7 @@ impl Environment {
     /// Starts a node with this name, behind its own proxies.
     async fn join(&mut self, name: &str) {
         let links = self.cluster.server.proxies().await;
-        let lease = format!("{}ms", LEASE.as_millis());
-        let common = ["--node", name, "--lease", &lease];
-
-        let command = if is_writer(name) {
-            let mut command = Command::new(program());
-            command.args(common).args(["--nats", &urls(&links), "--ring", WRITERS_RING, "--sink", &self.sink]);
-            command
-        } else {
-            let mut command = exhaustion::limited(&selected_program());
-            command.args(common).args(["--platform", CACHE_RING, "--http", ":0", "--partitions", "64"]);
-            command.args(["--nats", &urls(&links).replace("://", &format!("://{name}:{PASSWORD}@"))]);
-            command.args(["--memory", "128MiB", "--snapshot-interval", "10s", "--return-delay", "2s"]);
-            command.arg("--data-dir").arg(self.data_dirs.path().join(name));
-
-            command
-        };
+        let command = self.rings.command(name, &urls(&links), &self.disks.of(name));
 
         let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
         self.cluster.add(process);
@@ -224,7 +208,7 @@ impl Environment {
             Kind::ClientLink => self.set_client_links(fault.direction, Link::Stalled),
             Kind::KillServer => self.cluster.server.kill9(fault.server.unwrap_or(0)),
             Kind::KillLeader => {
-                let leader = self.cluster.server.leader(&format!("KV_ring-{CACHE_RING}")).await;
+                let leader = self.cluster.server.leader(&self.rings.buckets()[0]).await;
                 self.cluster.server.kill9(leader.unwrap_or(0));
             }
             Kind::KillAllServers => self.cluster.server.kill_all(),
@@ -236,12 +220,84 @@ impl Environment {
                 self.cluster.server.set_route_opposite(fault.server.unwrap_or(0), Link::LosingLarge)
             }
             Kind::HostVanishes => self.set_host(self.follower_from(fault.server.unwrap_or(0)).await, Link::Swallowing),
+            // The round performs its script.
+            Kind::Outage(_) => {}
         }
     }
 
-    /// The first server from `first` on that leads neither ring's bucket.
+    /// Performs one act of an outage. Returns the details that its script leaves open.
+    pub async fn perform(&mut self, act: &Act) -> Option<String> {
+        match act {
+            Act::Kill(name) => self.if_running(name, NodeProcess::kill9),
+            Act::Drain(name) => self.if_running(name, NodeProcess::sigterm),
+            Act::Copy(name) => {
+                self.while_frozen(name, || self.disks.copy(name));
+                self.copied.notify_waiters();
+            }
+            Act::Spoil(name, damage) => {
+                self.wait_stopped(name).await;
+                return Some(self.disks.spoil(name, *damage));
+            }
+            Act::Start(name) => {
+                self.wait_stopped(name).await;
+                self.join(name).await;
+            }
+            Act::Wait(pause) => {
+                let began = Instant::now();
+                while let Some(left) = pause.checked_sub(began.elapsed()) {
+                    // Clients must also reach a node that has returned alone.
+                    self.open_doors();
+                    tokio::time::sleep(left.min(LOOK_EVERY)).await;
+                }
+            }
+        }
+
+        None
+    }
+
+    fn if_running(&mut self, name: &str, stop: fn(&NodeProcess)) {
+        match self.cluster.node(name).exit_status() {
+            Some(status) => self.wrong.push(format!("{name} ended by itself: {status}")),
+            None => stop(self.cluster.node(name)),
+        }
+    }
+
+    /// Keeps a node from changing its files during `copy`, which then sees one instant, as a volume snapshot does.
+    fn while_frozen(&self, name: &str, copy: impl FnOnce()) {
+        let node = self.cluster.node(name);
+        if !node.is_running() {
+            return copy();
+        }
+
+        node.sigstop();
+        copy();
+        node.sigcont();
+    }
+
+    /// Copies the files of each node that has no old copy yet.
+    pub fn archive_new_disks(&self) {
+        for name in self.members.keys().filter(|name| !self.disks.is_archived(name)) {
+            self.while_frozen(name, || self.disks.archive(name));
+        }
+    }
+
+    async fn wait_stopped(&mut self, name: &str) {
+        let node = self.cluster.node(name);
+        let began = Instant::now();
+        while node.is_running() && began.elapsed() < GRACE {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+
+        match node.exit_status().map(|status| status.code()) {
+            None => node.kill9(),
+            Some(Some(code)) if !LEFT.contains(&code) => self.wrong.push(format!("{name} stopped with code {code}")),
+            Some(_) => {}
+        }
+    }
+
+    /// The first server from `first` on that leads no ring's bucket.
     async fn follower_from(&self, first: usize) -> usize {
-        let streams = [CACHE_RING, WRITERS_RING].map(|ring| format!("KV_ring-{ring}"));
+        let streams = self.rings.buckets();
         let leaders = join_all(streams.iter().map(|stream| self.cluster.server.leader(stream))).await;
 
         (first..).map(|server| server % 3).find(|server| !leaders.contains(&Some(*server))).unwrap()
@@ -272,7 +328,7 @@ impl Environment {
     async fn replace_machine(&mut self, name: &str) {
         self.members[name].iter().for_each(|link| link.set(Link::Stalled));
         self.cluster.node(name).kill9();
-        std::fs::remove_dir_all(self.data_dirs.path().join(name)).unwrap();
+        self.disks.erase(name);
 
         tokio::time::sleep(LEASE * 2).await;
         self.join(name).await;
@@ -404,19 +460,22 @@ impl Environment {
         }
     }
 
-    /// Waits until every cache node is ready and executes writes, and returns the time taken. A timeout is recorded as
-    /// a violation.
+    /// Waits until every node with an HTTP port is ready and, in a cache, executes writes. Returns the time taken. A
+    /// timeout is recorded as a violation.
     pub async fn wait_settled(&mut self) -> Duration {
         let began = Instant::now();
         let mut last = String::new();
         let mut ready_since = None;
+        let limit = self.rings.settle_limit();
 
-        while began.elapsed() < SETTLE_LIMIT {
+        while began.elapsed() < limit {
             self.open_doors();
 
             if let Some(missing) = self.missing().await {
                 last = missing;
                 ready_since = None;
+            } else if !self.rings.is_timed() {
+                return began.elapsed();
             } else {
                 let ready_since = *ready_since.get_or_insert_with(Instant::now);
                 let Some(failure) = self.failed_write(&[]).await else { return began.elapsed() };
@@ -432,13 +491,13 @@ impl Environment {
             tokio::time::sleep(LOOK_EVERY).await;
         }
 
-        self.wrong.push(format!("not whole {SETTLE_LIMIT:?} after all was healed: {last}"));
+        self.wrong.push(format!("not whole {limit:?} after all was healed: {last}"));
         began.elapsed()
     }
 
     /// Describes the first problem found: a node that is not ready, or that reports unserved partitions.
     async fn missing(&self) -> Option<String> {
-        let http = Http::with_limit(Duration::from_secs(2));
+        let http = if self.rings.is_timed() { Http::with_limit(Duration::from_secs(2)) } else { Http::new() };
         let endpoints = self.endpoints.read().unwrap().clone();
         let count = self.members.keys().filter(|name| !is_writer(name)).count();
 

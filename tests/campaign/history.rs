@@ -66,12 +66,15 @@ pub enum Action {
     Get,
     /// A write to the external sink.
     Append(Value),
+    /// An attempt at the stateful call with this request ID.
+    Call(Value),
 }
 
 /// The result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Outcome {
-    /// Succeeded. For a read, `found` is the value, if any.
+    /// Succeeded. For a read, `found` is the value, if any. For a call, it is the tag of the turn, or `None` if the
+    /// worker rejected the call.
     Ok { found: Option<Value> },
     /// Definitely not executed.
     Fail(String),

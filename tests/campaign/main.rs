@@ -4,11 +4,12 @@
 //! This is a program: `make faults MINUTES=10 SEED=7` runs [`faults`], and `make busy MINUTES=5` runs [`busy`].
 //! `tests/memory` tests the checker and the schedule.
 //!
-//! - `schedule` generates the faults from a seed. `environment` applies them, using `servers`, `exhaustion` and
-//!   `faulty_node`.
+//! - `schedule` generates the faults from a seed. `environment` applies them, using `servers`, `rings`, `disks`,
+//!   `exhaustion` and `faulty_node`.
 //! - `clients` and `history` send requests and record responses. `observer` reads the rings' records, bypassing the
 //!   nodes. `large_values` fills throttled links, and `bursts` makes links busy with small requests.
 //! - `checker` finds violations, and `planted_violations` injects violations that it must detect.
+//! - `stateful` has the worker, clients, checker and planted violations of the stateful workload.
 //! - `report` prints statistics and saves the evidence of a failed run.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, clippy::print_stderr)]
 
@@ -19,6 +20,7 @@ mod bursts;
 mod busy;
 mod checker;
 mod clients;
+mod disks;
 mod environment;
 mod exhaustion;
 mod faulty_node;
@@ -27,9 +29,11 @@ mod large_values;
 mod observer;
 mod planted_violations;
 mod report;
+mod rings;
 mod round;
 mod schedule;
 mod servers;
+mod stateful;
 
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -37,12 +41,24 @@ use std::time::Duration;
 
 use planted_violations::Plant;
 use report::{Kept, Summary};
+use round::Round;
 use schedule::Topology;
 
-/// Maximum length of a round. The next round starts from scratch on the other topology.
+/// Maximum length of a round. The next round starts from scratch.
 const ROUND_MAX: Duration = Duration::from_secs(150);
-/// Minimum fraction of operations that must succeed.
+/// Minimum fraction of the cache's operations that must succeed.
 const SHARE_OK: f64 = 0.9;
+
+/// The kinds of round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    /// The cache on one server.
+    Single,
+    /// The cache on three servers.
+    Cluster,
+    /// Stateful workers on three servers.
+    State,
+}
 
 /// Parses an environment variable. Returns `None` if it is unset or empty.
 fn given<T: FromStr>(variable: &str) -> Option<T> {
@@ -69,34 +85,68 @@ fn main() -> ExitCode {
     if wrong.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs rounds alternately on one server and on three, and returns the violations.
-fn faults() -> Vec<String> {
-    let length = minutes(3.0);
-    let plant = given::<Plant>("PLANT");
-    let seed = given("SEED").unwrap_or_else(rand::random::<u32>);
+/// The kinds of round that the `WORKLOAD` environment variable selects.
+fn variants() -> &'static [Variant] {
+    match given::<String>("WORKLOAD").as_deref() {
+        None => &[Variant::Single, Variant::Cluster, Variant::State],
+        Some("cache") => &[Variant::Single, Variant::Cluster],
+        Some("state") => &[Variant::State],
+        Some(other) => panic!("WORKLOAD is cache or state, not {other:?}"),
+    }
+}
 
-    eprintln!("real faults for {length:.0?}: make faults MINUTES={:.1} SEED={seed}", length.as_secs_f64() / 60.0);
+/// Whether outages spoil a disk. `WITHOUT=bad-disks` shows whether a failure needs one.
+fn spoils_disks() -> bool {
+    match given::<String>("WITHOUT").as_deref() {
+        None => true,
+        Some("bad-disks") => false,
+        Some(other) => panic!("WITHOUT is bad-disks, not {other:?}"),
+    }
+}
+
+/// Runs the selected kinds of round in turn, and returns the violations.
+fn faults() -> Vec<String> {
+    let variants = variants();
+    let length = minutes(1.5 * variants.len() as f64);
+    let spoils_disks = spoils_disks();
+    let seed = given("SEED").unwrap_or_else(rand::random::<u32>);
+    let plant = given::<Plant>("PLANT");
+    assert!(plant.is_none() || variants.contains(&Variant::Single), "PLANT needs the cache workload");
+
+    let selection = ["WORKLOAD", "WITHOUT"].map(|name| Some(format!(" {name}={}", given::<String>(name)?)));
+    let selection: String = selection.into_iter().flatten().collect();
+    let minutes = length.as_secs_f64() / 60.0;
+    eprintln!("real faults for {length:.0?}: make faults MINUTES={minutes:.1} SEED={seed}{selection}");
     exhaustion::raise_own_descriptor_limit();
 
-    let rounds = (length.as_secs_f64() / ROUND_MAX.as_secs_f64()).ceil().max(2.0);
+    let rounds = (length.as_secs_f64() / ROUND_MAX.as_secs_f64()).ceil().max(variants.len() as f64);
     let kept = Kept::under(u64::from(seed));
-    let mut summary = Summary::default();
+    let mut cache = Summary::default();
+    let mut state = Summary::default();
+    let mut sync = !seed.is_multiple_of(2);
 
-    for number in 0..rounds as u64 {
-        let topology = if number.is_multiple_of(2) { Topology::Single } else { Topology::Cluster };
+    for (number, variant) in (0..rounds as u64).zip(variants.iter().cycle()) {
+        let topology = if *variant == Variant::Single { Topology::Single } else { Topology::Cluster };
         let seed = u64::from(seed) << 16 | number;
+        let round = Round { seed, topology, length: length.div_f64(rounds), kept: kept.round(number, variant), plant };
 
         // Each round has its own runtime, so that no task outlives the round.
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let length = length.div_f64(rounds);
-        let kept = kept.round(number, topology);
 
-        summary.add(runtime.block_on(round::Round { seed, topology, length, kept, plant }.run()));
+        if *variant == Variant::State {
+            state.add(runtime.block_on(stateful::run(round, stateful::Options { sync, spoils_disks })));
+            sync = !sync;
+        } else {
+            cache.add(runtime.block_on(round.run()));
+        }
+
         runtime.shutdown_timeout(Duration::from_secs(5));
     }
 
-    summary.print();
-    let mut wrong = summary.wrong(SHARE_OK);
+    cache.print("the cache");
+    state.print("stateful workers");
+
+    let mut wrong = [cache.wrong(SHARE_OK), state.violations()].concat();
     if wrong.is_empty() {
         kept.remove();
     } else {

@@ -13,7 +13,6 @@ use tokio::task::JoinHandle;
 use crate::checker::ownership::{Change, Ownership, What};
 use crate::common::eventually::eventually;
 use crate::history::Clock;
-use crate::round::PARTITIONS;
 
 /// A watch that is silent for this long is reopened. Leases are renewed more often than this.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -39,7 +38,7 @@ impl Observer {
     ///
     /// Inject no fault before this returns. An owner evicted before it was observed would lose its entries without the
     /// records showing it.
-    pub async fn start(urls: &str, ring: &str, clock: Clock) -> Self {
+    pub async fn start(urls: &str, ring: &str, partitions: usize, clock: Clock) -> Self {
         let jetstream = async_nats::jetstream::new(connect(urls).await);
         let seen = Arc::new(Mutex::new(Seen { clock, revision: 0, changes: Vec::new() }));
         let bucket = format!("ring-{ring}");
@@ -48,8 +47,8 @@ impl Observer {
 
         eventually(CLAIMED_LIMIT, &format!("claims of all partitions of {ring}"), || async {
             match observer.claimed() {
-                PARTITIONS => Ok(()),
-                claimed => Err(format!("{claimed} of {PARTITIONS} were seen")),
+                claimed if claimed == partitions => Ok(()),
+                claimed => Err(format!("{claimed} of {partitions} were seen")),
             }
         })
         .await;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::checker::Evidence;
-use crate::history::{Action, Counts, Moment, Outcome as OperationOutcome};
-use crate::planted_violations::{Plant, Recorded};
+use crate::history::{Action, Counts, Moment, Operation, Outcome as OperationOutcome};
+use crate::planted_violations::Recorded;
 use crate::schedule::{Kind, Planned, Step, StressKind, Topology};
 
 /// Maximum number of failure reasons printed.
@@ -42,12 +42,8 @@ pub struct Figures {
     gaps: Vec<Duration>,
     /// Time that clients spent on unsuccessful operations, and on all operations.
     lost: (Duration, Duration),
-    owners_changed: usize,
-    losses: usize,
-    evictions: usize,
-    appends: (usize, usize),
-    /// The injected violations that the checker detected.
-    pub planted: Vec<Plant>,
+    /// Lines with the statistics that only one workload has.
+    pub remarks: Vec<String>,
 }
 
 impl Figures {
@@ -64,11 +60,7 @@ impl Figures {
             drains: 0,
             gaps: Vec::new(),
             lost: Default::default(),
-            owners_changed: 0,
-            losses: 0,
-            evictions: 0,
-            appends: (0, 0),
-            planted: Vec::new(),
+            remarks: Vec::new(),
         }
     }
 
@@ -91,10 +83,10 @@ impl Figures {
         }
     }
 
-    /// Computes the statistics that derive from the recorded evidence.
-    pub fn measure(&mut self, evidence: &Evidence<'_>) {
-        let mut answered: Vec<Vec<Moment>> = vec![vec![self.began]; evidence.partitions];
-        for operation in evidence.operations.iter().filter(|operation| operation.asked <= self.ended) {
+    /// Computes the statistics that derive from the clients' history.
+    pub fn measure_operations(&mut self, operations: &[Operation], partitions: usize) {
+        let mut answered: Vec<Vec<Moment>> = vec![vec![self.began]; partitions];
+        for operation in operations.iter().filter(|operation| operation.asked <= self.ended) {
             let took = Duration::from_nanos(operation.answered - operation.asked);
             let ok = matches!(operation.outcome, OperationOutcome::Ok { .. });
             self.lost.0 += if ok { Duration::ZERO } else { took };
@@ -105,21 +97,31 @@ impl Figures {
             }
 
             if ok && !matches!(operation.action, Action::Append(_)) {
-                answered[operation.key % evidence.partitions].push(operation.answered);
+                answered[operation.key % partitions].push(operation.answered);
             }
         }
 
         self.gaps = answered.into_iter().map(|answered| longest_gap(answered, self.ended)).collect();
-        self.owners_changed = evidence.cache.changes() + evidence.writers.changes();
-        self.losses = (0..evidence.partitions).map(|p| evidence.cache.losses(p).len()).sum();
-        self.evictions = evidence.cache.evictions.len() + evidence.writers.evictions.len();
+    }
+
+    /// Computes the statistics of a round of the cache workload.
+    pub fn measure(&mut self, evidence: &Evidence<'_>) {
+        self.measure_operations(evidence.operations, evidence.partitions);
+
+        let owners_changed = evidence.cache.changes() + evidence.writers.changes();
+        let losses: usize = (0..evidence.partitions).map(|p| evidence.cache.losses(p).len()).sum();
+        let evictions = evidence.cache.evictions.len() + evidence.writers.evictions.len();
 
         let accepted = evidence.writes.iter().filter(|write| write.accepted).count();
-        self.appends = (accepted, evidence.writes.len() - accepted);
+        let refused = evidence.writes.len() - accepted;
+
+        self.remarks.push(format!(
+            "changes of owner {owners_changed}, of them without a handover {losses}; evictions {evictions}; sink: {accepted} taken, {refused} refused"
+        ));
     }
 
     fn print(&self, counts: Counts) {
-        let Self { topology, owners_changed, losses, evictions, .. } = self;
+        let topology = self.topology;
         let sum = counts.all();
         let length = Duration::from_nanos(self.ended - self.began);
         let mut gaps = self.gaps.clone();
@@ -138,12 +140,7 @@ impl Figures {
 
         eprintln!("  faults: {:?}, joins {}, drains {}", self.faults, self.joins, self.drains);
         eprintln!("  stresses: {:?}", self.stresses);
-        eprintln!(
-            "  changes of owner {owners_changed}, of them without a handover {losses}; evictions {evictions}; sink: {} taken, {} refused",
-            self.appends.0, self.appends.1
-        );
-
-        eprintln!("  planted into the record, and found: {:?}", self.planted);
+        self.remarks.iter().for_each(|remark| eprintln!("  {remark}"));
         eprintln!("  whole again at the latest after: {:.1?}", self.settled_after);
 
         let mut reasons: Vec<_> = self.reasons.iter().map(|(reason, count)| (count, reason)).collect();
@@ -192,7 +189,11 @@ impl Summary {
         self.0.iter().fold(Counts::default(), |sum, outcome| sum.plus(outcome.counts))
     }
 
-    pub fn print(&self) {
+    pub fn print(&self, workload: &str) {
+        if self.0.is_empty() {
+            return;
+        }
+
         let mut faults: BTreeMap<Kind, usize> = BTreeMap::new();
         for (kind, count) in self.0.iter().flat_map(|outcome| &outcome.figures.faults) {
             *faults.entry(*kind).or_default() += count;
@@ -201,18 +202,23 @@ impl Summary {
         let counts = self.counts();
         let longest = self.0.iter().flat_map(|outcome| &outcome.figures.gaps).max();
         eprintln!(
-            "\nall: {} operations, {:.2} % ok; longest gap {:.1?}; faults {faults:?}",
+            "\nall rounds of {workload}: {} operations, {:.2} % ok; longest gap {:.1?}; faults {faults:?}",
             counts.all(),
             counts.share_ok() * 100.0,
             longest.unwrap_or(&Duration::ZERO)
         );
     }
 
+    /// The violations of all rounds.
+    pub fn violations(&self) -> Vec<String> {
+        self.0.iter().flat_map(|outcome| outcome.wrong.clone()).collect()
+    }
+
     /// The violations of all rounds, plus one if the success rate is below `share_ok`.
     pub fn wrong(&self, share_ok: f64) -> Vec<String> {
-        let mut wrong: Vec<String> = self.0.iter().flat_map(|outcome| outcome.wrong.clone()).collect();
+        let mut wrong = self.violations();
 
-        if self.counts().share_ok() < share_ok {
+        if !self.0.is_empty() && self.counts().share_ok() < share_ok {
             wrong.push(format!(
                 "{:.1} % of operations were ok, not {:.0} %",
                 self.counts().share_ok() * 100.0,
@@ -241,8 +247,8 @@ impl Kept {
         &self.0
     }
 
-    pub fn round(&self, number: u64, topology: Topology) -> KeptRound {
-        let path = self.0.join(format!("{number}-{topology:?}").to_lowercase());
+    pub fn round(&self, number: u64, variant: impl Debug) -> KeptRound {
+        let path = self.0.join(format!("{number}-{variant:?}").to_lowercase());
         fs::create_dir_all(&path).unwrap();
         KeptRound(path)
     }
@@ -269,16 +275,23 @@ impl KeptRound {
 
     /// Saves the checker's input and the violations.
     pub fn keep(&self, recorded: &Recorded, wrong: &[String]) {
-        let json =
-            recorded.operations.iter().map(|operation| serde_json::to_string(operation).unwrap()).collect::<Vec<_>>();
+        self.keep_history(&recorded.operations, wrong);
+        self.keep_list("cache-records.txt", &recorded.cache);
+        self.keep_list("writers-records.txt", &recorded.writers);
+        self.keep_list("sink.txt", &recorded.writes);
+    }
+
+    /// Saves the clients' history and the violations.
+    pub fn keep_history(&self, operations: &[Operation], wrong: &[String]) {
+        let json: Vec<_> = operations.iter().map(|operation| serde_json::to_string(operation).unwrap()).collect();
+
         fs::write(self.0.join("history.jsonl"), json.join("\n")).unwrap();
-        fs::write(self.0.join("cache-records.txt"), lines(&recorded.cache)).unwrap();
-        fs::write(self.0.join("writers-records.txt"), lines(&recorded.writers)).unwrap();
-        fs::write(self.0.join("sink.txt"), lines(&recorded.writes)).unwrap();
         fs::write(self.0.join("wrong.txt"), wrong.join("\n")).unwrap();
     }
-}
 
-fn lines<T: Debug>(items: &[T]) -> String {
-    items.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join("\n")
+    /// Saves one item per line.
+    pub fn keep_list<T: Debug>(&self, file: &str, items: &[T]) {
+        let lines: Vec<_> = items.iter().map(|item| format!("{item:?}")).collect();
+        fs::write(self.0.join(file), lines.join("\n")).unwrap();
+    }
 }

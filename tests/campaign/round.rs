@@ -16,20 +16,21 @@ use crate::checker::{Evidence, judge};
 use crate::clients::{CACHE_RING, Clients, WRITERS_RING, read_all};
 use crate::common::cluster::ServerSet;
 use crate::common::sink::{HoldUp, Sink};
-use crate::environment::{Environment, SETTLE_LIMIT};
+use crate::environment::Environment;
 use crate::history::{Clock, History, Moment};
 use crate::large_values;
 use crate::observer::Observer;
 use crate::planted_violations::{Plant, Recorded, planted};
 use crate::report::{Figures, KeptRound, Outcome};
-use crate::schedule::{Kind, LEASE, Step, Topology, steps};
+use crate::rings::Rings;
+use crate::schedule::{Kind, LEASE, Step, Topology, first_nodes, steps};
 
 /// Interval between progress lines.
 const SAID_EVERY: Duration = Duration::from_secs(10);
 /// One in this many sink writes is delayed, so that some are in flight when their writer is stopped or killed.
 const HELD_UP_ONE_IN: u32 = 10;
 /// More steps than fit in a round.
-const STEPS_MAX: usize = 100;
+pub const STEPS_MAX: usize = 100;
 /// Partition count of both rings.
 pub const PARTITIONS: usize = 64;
 
@@ -44,18 +45,25 @@ pub struct Round {
 }
 
 /// The current fault and node names, for the progress line.
-type Now = Arc<Mutex<(String, String)>>;
+pub type Now = Arc<Mutex<(String, String)>>;
 
 impl Round {
+    /// Runs the cache workload.
     pub async fn run(self) -> Outcome {
         let clock = Clock::start();
         let history = History::default();
         let began = Instant::now();
         let (sink, address) = Sink::listen(hold_up(self.seed)).await;
-        let mut environment = Environment::start(self.topology, &address, self.kept.path(), clock).await;
+        let mut environment =
+            Environment::start(self.topology, Rings::Cache { sink: address }, self.kept.path(), clock).await;
+        let (nodes, writers) = first_nodes();
+        environment.start_nodes(&[nodes, writers].concat()).await;
+
         let urls = environment.cluster.server.urls();
-        let observers =
-            (Observer::start(&urls, CACHE_RING, clock).await, Observer::start(&urls, WRITERS_RING, clock).await);
+        let observers = (
+            Observer::start(&urls, CACHE_RING, PARTITIONS, clock).await,
+            Observer::start(&urls, WRITERS_RING, PARTITIONS, clock).await,
+        );
         let clients =
             Clients::start(self.seed, &environment.client_urls(), &environment.endpoints, clock, &history).await;
         let bursts = Bursts::start(&environment.client_urls()[0]).await;
@@ -119,7 +127,7 @@ impl Round {
 
     /// Runs one fault, its planned change and the pause after it. Returns the recovery time if the step waits for
     /// recovery.
-    async fn step(
+    pub async fn step(
         &self,
         environment: &mut Environment,
         step: &Step,
@@ -145,6 +153,14 @@ impl Round {
         }
 
         *now.lock().unwrap() = (what, environment.names());
+
+        for act in &step.fault.script {
+            self.kept.note(&format!("  {act:?}"));
+            if let Some(details) = environment.perform(act).await {
+                self.kept.note(&format!("    {details}"));
+            }
+        }
+
         let writers = if matches!(kind, Kind::LinkThrottled | Kind::Saturation) {
             fill_links(environment, step).await
         } else {
@@ -152,7 +168,7 @@ impl Round {
             Vec::new()
         };
 
-        if kind.is_partial() {
+        if kind.is_partial() && environment.rings.is_timed() {
             environment.check_recovered_during(&step.fault).await;
         }
 
@@ -211,7 +227,7 @@ impl Round {
 
         if unaccepted.is_empty() {
             let (found, blind) = planted(&recorded, PARTITIONS);
-            figures.planted = found;
+            figures.remarks.push(format!("planted into the record, and found: {found:?}"));
             wrong.extend(blind);
         }
 
@@ -236,12 +252,14 @@ impl Round {
     }
 }
 
-async fn wait_at_rest(environment: &mut Environment, observer: &Observer) {
+/// Waits until no node is leaving, all serve, and every partition has all its replicas.
+pub async fn wait_at_rest(environment: &mut Environment, observer: &Observer) {
     environment.left().await;
     environment.wait_settled().await;
 
-    if !observer.comes_to_rest(SETTLE_LIMIT).await {
-        environment.wrong.push(format!("replicas are missing or moving {SETTLE_LIMIT:?} after all was healed"));
+    let limit = environment.rings.settle_limit();
+    if !observer.comes_to_rest(limit).await {
+        environment.wrong.push(format!("replicas are missing or moving {limit:?} after all was healed"));
     }
 }
 
@@ -277,7 +295,7 @@ fn hold_up(seed: u64) -> Box<HoldUp> {
 }
 
 /// Prints a progress line every ten seconds.
-fn tell(began: Instant, history: History, now: Now) -> JoinHandle<()> {
+pub fn tell(began: Instant, history: History, now: Now) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(SAID_EVERY).await;

@@ -13,12 +13,18 @@
 //!
 //! A client waits half a second after a failure, so it completes at most one operation per second during downtime,
 //! against 10 to 16 otherwise. In a round consisting only of elections, 1 operation in 10 would fail.
+//!
+//! The stateful workload has a deck of its own and no stresses. Every third of its steps is one of the [`outages`].
+
+pub mod outages;
 
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
+
+use outages::{Act, Outage};
 
 /// Lease duration of all nodes.
 pub const LEASE: Duration = Duration::from_secs(2);
@@ -83,12 +89,19 @@ pub enum Kind {
     OneRouteLosesLarge,
     /// The routes and the nodes' links of a server that leads no bucket fall silent.
     HostVanishes,
+    /// Several nodes stop and return, and one of them has a bad disk.
+    Outage(Outage),
 }
 
 impl Kind {
     /// Whether the fault is injected alone into a ring at rest, so that nothing else can excuse a violation.
     pub fn is_isolated(self) -> bool {
-        matches!(self, Self::SlowThenLost | Self::LongStall | Self::Saturation) || self.is_partial()
+        matches!(self, Self::SlowThenLost | Self::LongStall | Self::Saturation | Self::Outage(_)) || self.is_partial()
+    }
+
+    /// Whether a node's files are lost or spoiled.
+    pub fn costs_a_disk(self) -> bool {
+        matches!(self, Self::KillNodeForGood | Self::SlowThenLost | Self::Outage(_))
     }
 
     /// Whether the ring must recover while the fault lasts.
@@ -141,6 +154,30 @@ const CLUSTER: &[Kind] = &[
     Kind::HostVanishes,
 ];
 
+const STATEFUL: &[Kind] = &[
+    Kind::KillNode,
+    Kind::KillNode,
+    Kind::KillNodeForGood,
+    Kind::KillTwoNodes,
+    Kind::Freeze,
+    Kind::Freeze,
+    Kind::LinkCut,
+    Kind::LinkStalled,
+    Kind::LinkSwallows,
+    Kind::LinkSlow,
+    Kind::LinkDistant,
+    Kind::SlowThenLost,
+    Kind::LongStall,
+    Kind::CutOffFromTwo,
+    Kind::KillServer,
+    Kind::KillLeader,
+    Kind::KillAllServers,
+    Kind::RoutesCut,
+    Kind::RoutesStalled,
+    Kind::OneRouteSilent,
+    Kind::HostVanishes,
+];
+
 /// The direction in which a link is disrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
@@ -162,6 +199,8 @@ pub struct Fault {
     pub round_trip: Duration,
     /// The replacement for a permanently killed node.
     pub instead: Option<String>,
+    /// The course of an outage.
+    pub script: Vec<Act>,
 }
 
 /// A planned membership change that runs during the fault.
@@ -233,12 +272,14 @@ pub fn first_nodes() -> (Vec<String>, Vec<String>) {
 pub fn steps(seed: u64, topology: Topology, count: usize) -> Vec<Step> {
     let rng = StdRng::seed_from_u64(seed);
     let (nodes, writers) = first_nodes();
-    let mut maker = Maker { rng, topology, named: nodes.len(), nodes, writers, deck: Vec::new() };
-    let mut stresses = StressDeck { rng: StdRng::seed_from_u64(!seed), deck: Vec::new() };
+    let mut maker = Maker { rng, topology, named: nodes.len(), nodes, writers };
+    let mut faults = Deck::of(if topology == Topology::Single { SINGLE } else { CLUSTER });
+    let mut stresses = StressDeck { rng: StdRng::seed_from_u64(!seed), deck: Deck::of(STRESSES) };
 
     let step = |number: usize| {
         let running = maker.nodes.clone();
-        let step = maker.step();
+        let kind = faults.deal(&mut maker.rng);
+        let step = maker.step(kind, !kind.is_isolated());
         let spare: Vec<_> =
             running.iter().filter(|node| maker.nodes.contains(node) && !step.fault.nodes.contains(node)).collect();
         let has_stress = number.is_multiple_of(2) && !step.fault.kind.is_isolated();
@@ -249,22 +290,69 @@ pub fn steps(seed: u64, topology: Topology, count: usize) -> Vec<Step> {
     (0..count).map(step).collect()
 }
 
+/// Names of the initial nodes of a stateful ring. Half of the rounds start with the smallest ring.
+pub fn first_stateful_nodes(seed: u64) -> Vec<String> {
+    let mut rng = StdRng::seed_from_u64(!seed);
+    let count = if rng.random_bool(0.5) { *NODES.start() } else { rng.random_range(NODES.start() + 1..=*NODES.end()) };
+
+    (1..=count).map(|n| format!("node-{n}")).collect()
+}
+
+/// Generates `count` steps for a stateful ring on three servers. The first is an outage that stops all nodes, so
+/// that even the shortest round has to recover from files.
+pub fn stateful_steps(seed: u64, count: usize) -> Vec<Step> {
+    let rng = StdRng::seed_from_u64(seed);
+    let nodes = first_stateful_nodes(seed);
+    let mut maker = Maker { rng, topology: Topology::Cluster, named: nodes.len(), nodes, writers: Vec::new() };
+    let mut faults = Deck::of(STATEFUL);
+
+    let step = |number: usize| {
+        let kind = match number {
+            0 if maker.rng.random_bool(0.5) => Kind::Outage(Outage::LastNodeLosesDisk),
+            0 => Kind::Outage(Outage::OldDiskReturnsFirst),
+            _ if number.is_multiple_of(3) => Kind::Outage(Outage::Random),
+            _ => faults.deal(&mut maker.rng),
+        };
+
+        // A drained node takes its disk away, which would be a second one.
+        maker.step(kind, !kind.costs_a_disk())
+    };
+
+    (0..count).map(step).collect()
+}
+
+/// Deals every card once before it repeats any.
+struct Deck<T: 'static> {
+    all: &'static [T],
+    left: Vec<T>,
+}
+
+impl<T: Copy> Deck<T> {
+    fn of(all: &'static [T]) -> Self {
+        Self { all, left: Vec::new() }
+    }
+
+    fn deal(&mut self, rng: &mut StdRng) -> T {
+        if self.left.is_empty() {
+            self.left = self.all.to_vec();
+            self.left.shuffle(rng);
+        }
+
+        self.left.pop().unwrap()
+    }
+}
+
 /// Has its own generator, so that the faults of a seed do not depend on the stresses.
 struct StressDeck {
     rng: StdRng,
-    deck: Vec<StressKind>,
+    deck: Deck<StressKind>,
 }
 
 impl StressDeck {
     fn deal(&mut self, step_number: usize, spare_nodes: &[&String]) -> Option<Stress> {
         let target = (*spare_nodes.choose(&mut self.rng)?).clone();
 
-        if self.deck.is_empty() {
-            self.deck = STRESSES.to_vec();
-            self.deck.shuffle(&mut self.rng);
-        }
-
-        let kind = self.deck.pop()?;
+        let kind = self.deck.deal(&mut self.rng);
         let is_hooks = matches!(kind, StressKind::FailingHooks | StressKind::SlowHooks);
         Some(Stress { kind, node: if is_hooks { format!("faulty-{step_number}") } else { target } })
     }
@@ -277,19 +365,12 @@ struct Maker {
     writers: Vec<String>,
     /// Number of node names allocated so far.
     named: usize,
-    deck: Vec<Kind>,
 }
 
 impl Maker {
-    fn step(&mut self) -> Step {
-        if self.deck.is_empty() {
-            self.deck = if self.topology == Topology::Single { SINGLE } else { CLUSTER }.to_vec();
-            self.deck.shuffle(&mut self.rng);
-        }
-
-        let kind = self.deck.pop().unwrap();
+    fn step(&mut self, kind: Kind, may_change_members: bool) -> Step {
         let fault = self.fault(kind);
-        let planned = self.planned(&fault);
+        let planned = if may_change_members { self.planned(&fault) } else { None };
         let lasts = self.rng.random_range(Self::lasts_ms(kind));
         let patient = self.rng.random_ratio(2, 3);
         let rest = self.rng.random_range(3000..5000);
@@ -308,6 +389,8 @@ impl Maker {
             Kind::ClientLink => 1000..3000,
             Kind::LinkSlow => 3000..6000,
             Kind::LinkDistant | Kind::SlowThenLost | Kind::LongStall => 7000..9000,
+            // The script has its own pauses.
+            Kind::Outage(_) => 0..1,
             // Five leases.
             _ if kind.is_partial() => 10_000..10_001,
             _ => 2500..6000,
@@ -317,10 +400,18 @@ impl Maker {
     fn fault(&mut self, kind: Kind) -> Fault {
         let directions = [Direction::Both, Direction::Both, Direction::ToServer, Direction::FromServer];
         let direction = *directions.choose(&mut self.rng).unwrap();
-        let mut fault =
-            Fault { kind, nodes: Vec::new(), server: None, direction, round_trip: Duration::ZERO, instead: None };
+        let mut fault = Fault {
+            kind,
+            nodes: Vec::new(),
+            server: None,
+            direction,
+            round_trip: Duration::ZERO,
+            instead: None,
+            script: Vec::new(),
+        };
 
         match kind {
+            Kind::Outage(outage) => fault.script = outage.script(&self.nodes, &mut self.rng),
             Kind::KillNodeForGood => {
                 let at = self.rng.random_range(0..self.nodes.len());
                 let new = self.new_name();
@@ -360,9 +451,9 @@ impl Maker {
         fault
     }
 
-    /// Picks a cache node or, one time in four, a writer.
+    /// Picks a cache node or, one time in four, a writer if there is any.
     fn someone(&mut self) -> String {
-        let from = if self.rng.random_bool(0.25) { &self.writers } else { &self.nodes };
+        let from = if !self.writers.is_empty() && self.rng.random_bool(0.25) { &self.writers } else { &self.nodes };
         from.choose(&mut self.rng).unwrap().clone()
     }
 
@@ -373,7 +464,7 @@ impl Maker {
 
     /// In about half of the steps, a cache node that the fault does not target joins or drains.
     fn planned(&mut self, fault: &Fault) -> Option<Planned> {
-        if fault.kind.is_isolated() || self.rng.random_bool(0.5) {
+        if self.rng.random_bool(0.5) {
             return None;
         }
 
@@ -416,6 +507,16 @@ fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
 
             assert!(NODES.contains(&count), "{count} nodes");
         }
+    }
+}
+
+#[test]
+fn stateful_schedules_begin_with_an_outage_and_cover_every_fault_kind() {
+    for seed in 0..20 {
+        let steps = stateful_steps(seed, 2 * STATEFUL.len());
+        assert!(matches!(steps[0].fault.kind, Kind::Outage(Outage::LastNodeLosesDisk | Outage::OldDiskReturnsFirst)));
+        assert!(STATEFUL.iter().all(|kind| steps.iter().any(|step| step.fault.kind == *kind)));
+        assert!(steps.iter().all(|step| !step.fault.kind.costs_a_disk() || step.planned.is_none()));
     }
 }
 

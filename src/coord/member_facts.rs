@@ -11,6 +11,7 @@ use crate::types::Capability;
 
 const WRITE_AHEAD_LOG_LABEL: &str = "wal";
 const FIRST_START_PREFIX: &str = "first-start-";
+const WAS_FORGOTTEN_LABEL: &str = "was-forgotten";
 const OPERATION_PREFIX: &str = "op-";
 /// Release 0.2 announces no capabilities, but has these. Release 0.1 has none.
 const CAPABILITIES_OF_0_2: [Capability; 2] = [Capability::Tags, Capability::DatabaseWrites];
@@ -26,6 +27,8 @@ pub(crate) struct MemberFacts {
     pub(crate) has_write_ahead_log: bool,
     /// The start number of the first incarnation of the member's process, if that is an earlier one.
     pub(crate) first_start: Option<u64>,
+    /// Whether an operator had forgotten the node when its process started.
+    pub(crate) was_forgotten: bool,
     /// The operations of a service whose operations can change.
     pub(crate) operations: Vec<String>,
     pub(crate) memory: MemberMemory,
@@ -65,6 +68,8 @@ impl MemberFacts {
             self.first_start = start.parse().ok();
         } else if label == WRITE_AHEAD_LOG_LABEL {
             self.has_write_ahead_log = true;
+        } else if label == WAS_FORGOTTEN_LABEL {
+            self.was_forgotten = true;
         } else if !self.memory.add_label(label) {
             self.service_labels.push(label.to_owned());
         }
@@ -80,6 +85,10 @@ impl MemberFacts {
         }
 
         labels.extend(self.first_start.map(|start| format!("{FIRST_START_PREFIX}{start}")));
+
+        if self.was_forgotten {
+            labels.push(WAS_FORGOTTEN_LABEL.to_owned());
+        }
 
         // A name with a dot fits only `<ring>.<operation>`, which needs no announcement.
         let operations = self.operations.iter().filter(|operation| !operation.contains('.'));

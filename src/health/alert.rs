@@ -169,11 +169,11 @@ impl AlertKind {
             Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
             Self::UnusedFiles => {
                 "for a directory DIR of unused files: if a cache lacks entries, run 'nats-ring restore DIR'; if \
-                 workers' state is missing, stop all nodes, replace each node's files with its unused ones, delete \
-                 the ring's bucket, and start a node that has no unused files last, with an empty directory; delete \
-                 DIR once nothing is missing. For the files of another --node: to return to their data, stop all \
-                 nodes, delete the ring's bucket, and start the nodes under their former names; otherwise delete those \
-                 files"
+                 workers' state is missing and at least two nodes have such files, stop all nodes, replace each node's \
+                 files with its unused ones, delete the ring's bucket, and start a node that has none last, with an \
+                 empty directory; delete DIR once nothing is missing. For the files of another --node: to return to \
+                 their data, stop all nodes, delete the ring's bucket, and start the nodes under their former names; \
+                 otherwise delete those files"
             }
             Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
             Self::LeasesDiffer => "restart nodes until all have the same --lease",

@@ -58,7 +58,7 @@ pub(super) struct LeasesAtStart {
     own: Option<Lease>,
     others: Vec<Lease>,
     /// Read only in a stateful ring.
-    ring: RingAtStart,
+    pub(super) ring: RingAtStart,
 }
 
 /// The state of a process that has ended, to be saved for the next.

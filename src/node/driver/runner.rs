@@ -113,6 +113,8 @@ struct CarriedState {
     backup: MetadataBackup,
     /// The start number of this process's first incarnation, once that has ended.
     first_start: Option<u64>,
+    /// Whether an operator had forgotten this node when the process started.
+    was_forgotten: bool,
     /// When the lease was last acknowledged.
     last_renewal: Time,
 }
@@ -266,6 +268,7 @@ impl NodeRunner {
             ring_file.filter(|ring_file| ring_file.meta.nonce == agreed.shape.nonce && !is_voided(ring_file));
         let (previous_membership, backup) =
             ring_file.map(|ring_file| (ring_file.previous_membership, ring_file.backup)).unwrap_or_default();
+        let was_forgotten = leases.ring.is_forgotten(&self.parts.node);
         let loaded = self.persistence.load(agreed, leases, previous_membership.as_ref(), &backup).await;
         let loaded = loaded.map_err(DataDirError::Io)?;
         let incarnation_id = loaded.incarnation();
@@ -277,6 +280,7 @@ impl NodeRunner {
             previous_membership,
             backup,
             first_start: None,
+            was_forgotten,
             last_renewal: Time::ZERO,
         }))
     }
@@ -365,6 +369,7 @@ impl NodeRunner {
             previous_membership: machine.previous_membership(),
             backup: machine.backup(),
             first_start: carried.first_start.or(machine.id().map(|id| id.incarnation.start)),
+            was_forgotten: carried.was_forgotten,
             last_renewal: machine.lease_acked_at().unwrap_or(carried.last_renewal),
         }
     }
@@ -382,6 +387,7 @@ impl NodeRunner {
 
         if service.exclusive_kind().is_some() {
             facts.first_start = carried.first_start;
+            facts.was_forgotten = carried.was_forgotten;
         } else {
             facts.capabilities.remove(&Capability::DiskRecovery);
         }

@@ -39,19 +39,31 @@ impl RingAtStart {
         self.config.as_ref().is_some_and(needs_second_replica) && members.all(is_capable)
     }
 
-    /// Whether one node alone may have resumed a partition since this node wrote `saved`. That is so if a node with a
-    /// replica was forgotten or has run without its files, or if one replica has become sufficient.
-    pub(in crate::node) fn may_have_ended_wait(&self, me: &NodeName, saved: &MetadataBackup) -> bool {
-        let has_lost_data = |id: &NodeId| {
-            let member = self.members.get(&id.node);
-            member.is_some_and(|member| member.is_forgotten() || !member.incarnation.continues(&id.incarnation))
-        };
+    pub(in crate::node) fn is_forgotten(&self, node: &NodeName) -> bool {
+        self.members.get(node).is_some_and(Member::is_forgotten)
+    }
 
-        let is_forgotten = self.members.get(me).is_some_and(Member::is_forgotten);
+    /// Whether one node alone may have resumed a partition since this node wrote `saved`.
+    pub(in crate::node) fn may_have_ended_wait(&self, me: &NodeName, saved: &MetadataBackup) -> bool {
         let is_lowered = saved.config.as_ref().is_some_and(needs_second_replica)
             && self.config.as_ref().is_some_and(|config| !needs_second_replica(config));
 
-        is_forgotten || is_lowered || saved.in_sync_nodes().any(has_lost_data)
+        is_lowered || self.is_forgotten(me) || saved.in_sync_nodes().any(|id| self.may_have_lacked_data(id))
+    }
+
+    /// Whether the node may have been forgotten, or have run without its files, since this incarnation.
+    fn may_have_lacked_data(&self, id: &NodeId) -> bool {
+        let Some(member) = self.members.get(&id.node) else { return false };
+
+        match member.incarnation.start.saturating_sub(id.incarnation.start) {
+            0 => member.is_forgotten(),
+            1 => {
+                let was_forgotten = member.is_forgotten() || MemberFacts::of(member).was_forgotten;
+                was_forgotten || !member.incarnation.continues(&id.incarnation)
+            }
+            // Nothing is known about the incarnations in between.
+            _ => true,
+        }
     }
 }
 

@@ -208,7 +208,9 @@ async fn the_only_node_that_returns_waits_until_the_operator_forgets_another() {
 
 #[tokio::test]
 async fn a_node_that_returns_after_the_operator_has_ended_the_wait_keeps_its_later_writes() {
-    for command in ["forget w2", "consistency eventual"] {
+    let cases = [("forget w2", &["w3"][..]), ("forget w2", &["w2", "w3"]), ("consistency eventual", &["w3"])];
+
+    for (command, returning) in cases {
         let mut durable = after_crash_with_old_volume().await;
 
         durable.spawn("w1").wait_ready(LIMIT).await;
@@ -216,8 +218,11 @@ async fn a_node_that_returns_after_the_operator_has_ended_the_wait_keeps_its_lat
         durable.ring.billing.run(command, 0).await;
         durable.wait_until_alone().await;
 
-        durable.spawn("w3");
-        durable.ring.billing.wait_for_output("alerts", &["unused-files", "w3"]).await;
+        for name in returning {
+            durable.spawn(name).wait_ready(LIMIT).await;
+        }
+
+        durable.ring.node("w3").wait_log(r#"alert="unused-files""#, LIMIT).await;
     }
 }
 

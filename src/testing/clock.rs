@@ -8,7 +8,6 @@ use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
-use super::builder::TestNode;
 use crate::types::{Clock, Machine, Time};
 
 /// The reading of every clock when the ring is built. Well above zero, like that of a machine with a day of uptime.
@@ -68,11 +67,11 @@ impl SimulatedClock {
         Self { started_at: simulated_now(), first_reading: START, rate: 1.0 }
     }
 
-    /// The same clock, with the rate and the boot of this node.
-    pub(super) fn of_node(&self, node: &TestNode) -> Self {
-        let first_reading = node.boot.map_or(START, |boot| AT_BOOT.saturating_sub(boot.at));
+    /// The same clock, on a machine with this `boot` that runs at `rate` times true time.
+    pub(super) fn of_node(&self, rate: f64, boot: Option<Boot>) -> Self {
+        let first_reading = boot.map_or(START, |boot| AT_BOOT.saturating_sub(boot.at));
 
-        Self { started_at: self.started_at, first_reading, rate: node.clock_rate }
+        Self { started_at: self.started_at, first_reading, rate }
     }
 
     /// The clock's reading at `elapsed` after the ring was built.

@@ -109,7 +109,7 @@ pub(super) fn build_fakes(
     rng: RandomSource,
 ) -> (NodeParts, NodeControls) {
     let node_process = NodeProcess { node: node.name.clone(), number: process_number };
-    let clock = env.clock.of_node(&node);
+    let clock = env.clock.of_node(node.clock_rate, node.boot);
     let (sender, connected) = watch::channel(true);
     let stores = [env.store.connect(), env.store.connect()];
     let bus = observed_bus(env, switch, Some(node_process.clone()), clock.clone());

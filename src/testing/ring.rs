@@ -190,7 +190,7 @@ impl TestRing {
 
     /// The clock that `node` will read, with its drift.
     pub(crate) fn clock_of(&self, node: &TestNode) -> Arc<dyn Clock> {
-        Arc::new(self.env.clock.of_node(node))
+        Arc::new(self.env.clock.of_node(node.clock_rate, node.boot))
     }
 
     fn records(&self) -> MutexGuard<'_, settle::RecordCache> {

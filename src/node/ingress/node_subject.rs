@@ -20,7 +20,7 @@ use super::state::{Ingress, is_marked_overloaded};
 use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
 use crate::node::replication::{
     DISK_SYNC_TIMEOUT, HandoffHeader, RecoveryRequest, ReplicationMessage, decode_message, encode_group_response,
-    encode_refill, encode_response, handle_refill, is_disk_sync_request, replica_spans,
+    encode_refill, encode_response, handle_recovery_request, handle_refill, is_disk_sync_request, replica_spans,
 };
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::io::Input;
@@ -339,7 +339,7 @@ impl Ingress {
         let bus = Arc::clone(&self.bus);
 
         self.tasks.spawn(async move {
-            if let Some(payload) = replicas.handle_recovery_request(request).await {
+            if let Some(payload) = handle_recovery_request(&replicas, request).await {
                 // If the response is lost, the owner sends the request again.
                 let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
             }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::alert::PersistenceAlert;
 use super::archive::{Archive, OpenReplicas};
 use super::continuity::Continuity;
-use super::fallback;
+use super::fallback_files;
 use super::files::{DataDir, DataFile, FileKind, at, end_of_logs, if_present};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
 use super::inspection::take_inventory;
@@ -268,7 +268,7 @@ fn remove_logs(dir: &DataDir) -> io::Result<()> {
 pub(in crate::node) fn remove_files(dir: &DataDir) -> io::Result<()> {
     remove_logs(dir)?;
     dir.remove(|_| true)?;
-    fallback::list(dir)?.into_keys().try_for_each(|partition| fallback::remove(dir, partition))?;
+    fallback_files::list(dir)?.into_keys().try_for_each(|partition| fallback_files::remove(dir, partition))?;
 
     for path in [usage_file::path(dir), RingFile::path(dir)] {
         if_present(std::fs::remove_file(&path)).map_err(at(&path))?;

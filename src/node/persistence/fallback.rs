@@ -2,112 +2,81 @@
 //!
 //! A full sync begins by erasing the replica. If the in-sync set is too small, that replica may be the only one besides
 //! the owner's, so the node first saves it as a *fallback*. A takeover that interrupts the sync loads the fallback. The
-//! file is removed once the new replica has a checkpoint. Start at `Wal::save_fallback`.
+//! file is removed once the new replica has a checkpoint. Start at `FallbackStore::save`.
 //!
 //! # Format 1
 //!
 //! `<ring>.<node>.<partition>.prev` is a snapshot file (see `snapshot`) that no log continues.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
 
-use super::files::{DataDir, at, if_present, paths_in};
+use super::fallback_files::{Fallback, path, remove};
+use super::files::{at, if_present};
 use super::snapshot::{FileError, SnapshotMeta, SnapshotReader, SnapshotWriter, boot_clock};
 use super::wal::Wal;
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
 use crate::types::{Epoch, PartitionId, Version};
 
-const EXTENSION: &str = "prev";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fallback {
-    /// The file is to be written.
-    Wanted,
-    /// The file holds the replica, which is at this version and has not been erased yet.
-    Current(Version),
-    /// The replica has been erased since.
-    Needed,
-    /// The file is to be removed.
-    Obsolete,
+/// A node's fallbacks. Their states are kept with the log's, which records when a replica is erased.
+#[derive(Clone, Copy)]
+pub(in crate::node) struct FallbackStore<'a> {
+    pub(in crate::node) wal: &'a Wal,
 }
 
-pub(super) type Fallbacks = BTreeMap<PartitionId, Fallback>;
-
-fn path(dir: &DataDir, partition: PartitionId) -> PathBuf {
-    dir.path(&format!("{partition}.{EXTENSION}"))
-}
-
-/// The fallbacks that the previous process has left. Blocks.
-pub(super) fn list(dir: &DataDir) -> io::Result<Fallbacks> {
-    let partition_of = |path: &Path| {
-        let name = path.file_name()?.to_str()?.strip_prefix(&dir.prefix)?.strip_suffix(EXTENSION)?;
-        name.strip_prefix('.')?.strip_suffix('.')?.parse().ok().map(PartitionId::new)
-    };
-
-    Ok(paths_in(&dir.folder)?.iter().filter_map(|path| Some((partition_of(path)?, Fallback::Needed))).collect())
-}
-
-/// Blocks.
-pub(super) fn remove(dir: &DataDir, partition: PartitionId) -> io::Result<()> {
-    let path = path(dir, partition);
-    if_present(std::fs::remove_file(&path)).map(drop).map_err(at(&path))
-}
-
-impl Wal {
+impl FallbackStore<'_> {
     /// Has the replica, which is at `version`, saved soon. Returns whether that has been done, or is impossible.
-    pub(in crate::node) fn save_fallback(&self, partition: PartitionId, version: Version) -> bool {
-        if self.durability_problem().is_some() {
+    pub(in crate::node) fn save(self, partition: PartitionId, version: Version) -> bool {
+        if self.wal.durability_problem().is_some() {
             return true;
         }
 
-        let mut state = self.state();
+        let mut state = self.wal.state();
         if state.fallbacks.get(&partition) == Some(&Fallback::Current(version)) {
             return true;
         }
 
         state.fallbacks.insert(partition, Fallback::Wanted);
-        self.checkpoint_wanted.notify_one();
+        self.wal.checkpoint_wanted.notify_one();
 
         false
     }
 
-    pub(in crate::node) fn has_fallback(&self, partition: PartitionId) -> bool {
-        self.state().fallbacks.get(&partition) == Some(&Fallback::Needed)
+    pub(in crate::node) fn contains(self, partition: PartitionId) -> bool {
+        self.wal.state().fallbacks.get(&partition) == Some(&Fallback::Needed)
     }
 
     /// Has the fallback removed, because no claim lists this node any more.
-    pub(in crate::node) fn discard_fallback(&self, partition: PartitionId) {
-        self.state().fallbacks.entry(partition).and_modify(|fallback| *fallback = Fallback::Obsolete);
+    pub(in crate::node) fn discard(self, partition: PartitionId) {
+        self.wal.state().fallbacks.entry(partition).and_modify(|fallback| *fallback = Fallback::Obsolete);
     }
 
     /// Blocks.
-    pub(in crate::node) fn read_fallback(&self, partition: PartitionId) -> io::Result<Option<Vec<u8>>> {
-        let path = path(&self.dir, partition);
+    pub(in crate::node) fn read(self, partition: PartitionId) -> io::Result<Option<Vec<u8>>> {
+        let path = path(&self.wal.dir, partition);
         if_present(std::fs::read(&path)).map_err(at(&path))
     }
 
     /// Loads the `content` of a fallback into the service. After an error, the service may hold a part of it.
-    pub(in crate::node) fn load_fallback(
-        &self,
+    pub(in crate::node) fn load(
+        self,
         parts: &NodeParts,
         bounds: Bounds,
         partition: PartitionId,
         content: &[u8],
     ) -> Result<Follower, String> {
-        let shape = self.shape();
+        let shape = self.wal.shape();
         let reader = SnapshotReader {
             service: &*parts.service,
             shape: Some(&shape),
             bounds,
             boot_clock: boot_clock(parts),
-            machine: &*self.dir.machine,
+            machine: &*self.wal.dir.machine,
         };
 
         let loaded = reader.read(content, partition).map_err(|error| error.to_string())?;
         if loaded.is_from_earlier_boot {
-            self.rebooted.insert(partition);
+            self.wal.rebooted.insert(partition);
         }
 
         Ok(loaded.follower)

@@ -5,9 +5,8 @@
 //! instead. The exception is a takeover by a node that has rebooted too, which no better replica has prevented.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::wal::lock;
 use crate::types::guard::{Guard, holds};
 use crate::types::{CollectByInsertion, Epoch, PartitionId};
 
@@ -23,30 +22,34 @@ struct RebootedReplica {
 pub(in crate::node) struct RebootedReplicas(Mutex<BTreeMap<PartitionId, RebootedReplica>>);
 
 impl RebootedReplicas {
+    fn replicas(&self) -> MutexGuard<'_, BTreeMap<PartitionId, RebootedReplica>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(in crate::node) fn insert(&self, partition: PartitionId) {
         if holds(Guard::RebootedGivesWay) {
-            lock(&self.0).insert(partition, RebootedReplica::default());
+            self.replicas().insert(partition, RebootedReplica::default());
         }
     }
 
     pub(in crate::node) fn contains(&self, partition: PartitionId) -> bool {
-        lock(&self.0).contains_key(&partition)
+        self.replicas().contains_key(&partition)
     }
 
     pub(in crate::node) fn partitions(&self) -> BTreeSet<PartitionId> {
-        lock(&self.0).keys().copied().collect_by_insertion()
+        self.replicas().keys().copied().collect_by_insertion()
     }
 
     /// Lets the owner at `epoch` continue the replica.
     pub(in crate::node) fn trust(&self, partition: PartitionId, epoch: Epoch) {
-        if let Some(replica) = lock(&self.0).get_mut(&partition) {
+        if let Some(replica) = self.replicas().get_mut(&partition) {
             replica.trusted_epoch = replica.trusted_epoch.max(Some(epoch));
         }
     }
 
     /// Whether the owner at `epoch` may continue the replica. If so, its deadlines count as right from now on.
     pub(in crate::node) fn admit(&self, partition: PartitionId, epoch: Epoch) -> bool {
-        let mut replicas = lock(&self.0);
+        let mut replicas = self.replicas();
         let is_admitted = replicas.get(&partition).is_none_or(|replica| replica.trusted_epoch == Some(epoch));
 
         if is_admitted {
@@ -57,13 +60,13 @@ impl RebootedReplicas {
     }
 
     pub(in crate::node) fn mark_superseded(&self, partition: PartitionId) {
-        if let Some(replica) = lock(&self.0).get_mut(&partition) {
+        if let Some(replica) = self.replicas().get_mut(&partition) {
             replica.is_superseded = true;
         }
     }
 
     /// Forgets a replica that is erased or begins to lead. Returns whether it was superseded.
     pub(in crate::node) fn remove(&self, partition: PartitionId) -> bool {
-        lock(&self.0).remove(&partition).is_some_and(|replica| replica.is_superseded)
+        self.replicas().remove(&partition).is_some_and(|replica| replica.is_superseded)
     }
 }

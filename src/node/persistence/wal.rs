@@ -46,7 +46,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
 use super::durability::DurabilityState;
-use super::fallback::{self, Fallback, Fallbacks};
+use super::fallback_files::{self, Fallback, Fallbacks};
 use super::files::{DataDir, FileKind, at, create_private};
 use super::inspection::Inventory;
 use super::rebooted::RebootedReplicas;
@@ -540,7 +540,7 @@ impl Wal {
             outdated_checkpoints: BTreeSet::new(),
             checkpointing: None,
             durability: DurabilityState::default(),
-            fallbacks: fallback::list(&dir)?,
+            fallbacks: fallback_files::list(&dir)?,
         };
 
         Ok(Self {

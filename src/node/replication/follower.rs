@@ -13,7 +13,7 @@ use super::manager::{ReplicaManager, ReplicaSlot};
 use super::progress::MemoryShortage;
 use super::wire::{DurabilityResponse, WireResponse, changes_in, encode_durability};
 use crate::node::base::catch_panic_sync;
-use crate::replica::{Apply, ReplicationRequest, ReplicationResponse};
+use crate::replica::{Apply, Follower, ReplicationRequest, ReplicationResponse};
 use crate::service::{BoxError, Memory};
 use crate::types::{PartitionId, Time, Version};
 
@@ -170,6 +170,30 @@ impl ReplicaManager {
                 follower.failed()
             }
         }
+    }
+
+    /// The response to an append that must not continue the replica, because that is from an earlier boot.
+    fn demand_full_sync(
+        &self,
+        partition: PartitionId,
+        follower: &mut Follower,
+        request: &ReplicationRequest,
+    ) -> Option<ReplicationResponse> {
+        let ReplicationRequest::Append { epoch, prev, .. } = *request else { return None };
+        let rebooted = self.rebooted()?;
+
+        if epoch < follower.promised() || rebooted.admit(partition, epoch) {
+            return None;
+        }
+
+        // Report the position first. If the owner can continue from it, the files hold no write that the ring lacks.
+        let version = follower.promise(epoch);
+        if version != Some(prev) {
+            return Some(ReplicationResponse::Elsewhere { at: version });
+        }
+
+        rebooted.mark_superseded(partition);
+        Some(ReplicationResponse::Elsewhere { at: None })
     }
 
     /// Applies the operations in order. A panic in the service is treated as an error, so nothing is acknowledged.

@@ -19,7 +19,7 @@ use super::replicator::Replicator;
 use super::ring_facts::RingFacts;
 use crate::node::base::{NodeParts, Supervisor, catch_panic_sync, replica_bounds};
 use crate::node::events::EventSender;
-use crate::node::persistence::{RetainedReplicas, Wal};
+use crate::node::persistence::{FallbackStore, RebootedReplicas, RetainedReplicas, Wal};
 use crate::replica::{Bounds, Follower, Leader, Log};
 use crate::ring::io::Input;
 use crate::ring::{CopySet, Machine, OpId};
@@ -451,7 +451,7 @@ impl ReplicaManager {
         self.clear(partition);
 
         if let Some(wal) = &self.wal {
-            wal.discard_fallback(partition);
+            FallbackStore { wal }.discard(partition);
         }
     }
 
@@ -492,6 +492,34 @@ impl ReplicaManager {
     /// Stops using the partition's restored replica as a fallback.
     pub(in crate::node) fn reject_restored(&self, partition: PartitionId) {
         self.restored().remove(&partition);
+    }
+
+    pub(super) fn loaded_fallbacks(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Epoch>> {
+        self.from_fallback.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the replica was loaded from a fallback. That file may be old, so the replica is not confirmed.
+    pub(super) fn is_from_fallback(&self, partition: PartitionId) -> bool {
+        self.loaded_fallbacks().contains_key(&partition)
+    }
+
+    /// Counts a replica that was loaded from a fallback as confirmed again, once it has joined the in-sync set.
+    pub(in crate::node) fn confirm_fallbacks(&self, machine: &Machine) {
+        self.loaded_fallbacks().retain(|partition, epoch| !machine.is_in_sync_since(*partition, *epoch));
+    }
+
+    pub(super) fn rebooted(&self) -> Option<&RebootedReplicas> {
+        self.wal.as_ref().filter(|_| self.context.has_state).map(|wal| &wal.rebooted)
+    }
+
+    /// Whether the replica's deadlines were aged by the wall clock.
+    pub(super) fn has_rebooted(&self, partition: PartitionId) -> bool {
+        self.rebooted().is_some_and(|rebooted| rebooted.contains(partition))
+    }
+
+    /// Lets the owner at `epoch` continue a replica from an earlier boot.
+    pub(super) fn trust_owner(&self, partition: PartitionId, epoch: Epoch) {
+        self.rebooted().inspect(|rebooted| rebooted.trust(partition, epoch));
     }
 
     /// Stops dropping replicas, because the node is leaving and will save them for its next process.

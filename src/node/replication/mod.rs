@@ -44,6 +44,7 @@ pub(super) use leader::{LeaderChangeLog, LeaderHandle};
 pub(super) use manager::{InitialState, ReplicaManager};
 pub(super) use progress::{FullSyncProgress, MemoryShortage};
 pub(super) use reads::ReplicaReads;
+pub(super) use recovery::handle_recovery_request;
 pub(super) use refill::{handle_refill, run_refill};
 pub(super) use takeover::{TakeoverError, recover};
 pub(super) use traces::replica_spans;

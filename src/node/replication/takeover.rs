@@ -19,6 +19,7 @@ use futures::stream::FuturesUnordered;
 use super::answers::{self, Answer};
 use super::leader::LeaderHandle;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
+use super::recovery::restore_fallback;
 use super::wire::{RecoveryRequest, RecoveryResponse};
 use crate::replica::{PeerState, Progress, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::ring::{RecoveryTerms, YieldCause};
@@ -103,7 +104,7 @@ impl Takeover<'_> {
         let mut version = self.promise();
 
         if version.is_none() && self.terms.is_some() {
-            self.replicas.restore_fallback(self.partition, self.epoch).await;
+            restore_fallback(self.replicas, self.partition, self.epoch).await;
             version = self.promise();
         }
 

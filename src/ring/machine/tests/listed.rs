@@ -173,10 +173,12 @@ fn a_rebooted_node_with_the_last_write_waits_while_it_is_alone() {
 
     harness.machine.state.restoring.versions.insert(PARTITION, last_write);
     harness.machine.state.restoring.rebooted.insert(PARTITION);
-    see_plan(&mut harness, &[], config(Consistency::Quorum, OnLoss::Wait));
+
+    let quorum = config(Consistency::Quorum, OnLoss::Wait);
+    harness.see(planned(harness.last_revision, &[me()], &[node(1, 0), node(2, 0)], "n1", quorum.clone()));
     assert!(pending_claim(&harness).is_none());
 
-    see_plan(&mut harness, &[node(3, 1)], config(Consistency::Quorum, OnLoss::Wait));
+    see_plan(&mut harness, &[], quorum);
     assert!(pending_claim(&harness).is_some());
 }
 

@@ -291,6 +291,50 @@ time.sleep(120)
 }
 
 #[tokio::test]
+async fn one_signal_ends_a_process_that_is_forked_while_its_parent_blocks_the_signal() {
+    // As bash does around each fork.
+    const BLOCKS_WHILE_FORKING: &str = "python3 -uc '
+import os, signal, time
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print(\"running\", os.getpid())
+
+while not signal.sigpending():
+    time.sleep(0.001)
+
+os.fork()
+signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+time.sleep(120)
+' & wait";
+
+    let cluster = start_node().await;
+    let (holder, _) = start_holder(&cluster, BLOCKS_WHILE_FORKING).await;
+
+    holder.sigterm();
+    assert_eq!(holder.wait_exit(READY).await, Some(143), "{}", holder.log());
+}
+
+#[tokio::test]
+async fn a_signal_spares_the_cleanup_of_a_process_that_waits_for_it() {
+    const WAITS_FOR_SIGNAL: &str = "python3 -uc '
+import os, signal, subprocess
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print(\"running\", os.getpid())
+
+signal.sigwait([signal.SIGTERM])
+signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+print(\"cleanup exited with\", subprocess.call([\"sleep\", \"1\"]))
+' & wait";
+
+    let cluster = start_node().await;
+    let (holder, _) = start_holder(&cluster, WAITS_FOR_SIGNAL).await;
+
+    holder.sigterm();
+    holder.wait_log("cleanup exited with 0", READY).await;
+}
+
+#[tokio::test]
 async fn a_signal_ends_a_suspended_command() {
     let cluster = start_node().await;
     let (holder, pid) = start_holder(&cluster, "echo \"running $$\"; kill -STOP $$").await;

@@ -27,6 +27,14 @@ struct ProcessStat {
     group: i32,
 }
 
+/// What `/proc/PID/status` says about SIGTERM.
+#[derive(Debug, PartialEq, Eq)]
+struct SigtermStatus {
+    is_blocked: bool,
+    is_caught: bool,
+    is_pending: bool,
+}
+
 /// Makes this process the parent of its orphaned descendants, which it could otherwise not find. Only Linux can.
 pub(super) fn adopt_orphans() {
     #[cfg(target_os = "linux")]
@@ -47,15 +55,50 @@ pub(super) fn group_of(process: Pid) -> Option<i32> {
 /// Waits for at most a quarter of the time until `kill_deadline`, which leaves the rest for that cleanup.
 pub(super) async fn terminate_all(known_child: Option<Pid>, kill_deadline: Time) {
     let now = BootClock.now();
-    let timeout = SUSPEND_TIMEOUT.min(kill_deadline.since(now) / 4);
+    let deadline = now + SUSPEND_TIMEOUT.min(kill_deadline.since(now) / 4);
 
-    let processes = suspend_all(known_child, now + timeout).await;
-    send(&processes, Signal::TERM);
-    resume(&processes);
+    let mut signalled = Vec::new();
+    let mut resumed = Vec::new();
+
+    loop {
+        let found = suspend_others(known_child, &signalled, &resumed, deadline).await;
+        send(&found, Signal::TERM);
+
+        // bash blocks the signal around a fork, and can thus start one more process before it dies.
+        let delayed: Vec<_> = found.iter().copied().filter(|process| dies_late(*process)).collect();
+        signalled.extend(found);
+
+        if delayed.is_empty() || BootClock.now() >= deadline {
+            break;
+        }
+
+        resume(&delayed);
+        wait_for_delivery(&delayed, deadline).await;
+        resumed.extend(delayed);
+    }
+
+    resume(&signalled);
+}
+
+/// Whether the process blocks SIGTERM without having a handler for it.
+fn dies_late(process: Pid) -> bool {
+    read_sigterm_status(process).is_some_and(|status| status.is_blocked && !status.is_caught)
+}
+
+/// Waits until each process has died of its SIGTERM, or has accepted it by `sigwait`.
+async fn wait_for_delivery(processes: &[Pid], deadline: Time) {
+    let is_waiting = |process: &Pid| {
+        let is_pending = read_sigterm_status(*process).is_some_and(|status| status.is_pending);
+        is_pending || is_busy(*process)
+    };
+
+    while processes.iter().any(is_waiting) && BootClock.now() < deadline {
+        tokio::time::sleep(SUSPEND_INTERVAL).await;
+    }
 }
 
 pub(super) fn resume_all(known_child: Option<Pid>) {
-    resume(&list(known_child));
+    resume(&list(known_child, &[]));
 }
 
 fn resume(processes: &[Pid]) {
@@ -63,16 +106,19 @@ fn resume(processes: &[Pid]) {
     send(processes.iter().rev(), Signal::CONT);
 }
 
+/// Suspends the descendants that have not been `signalled`. The children of those that were `resumed` and are still
+/// alive belong to a cleanup, and are left alone.
+///
 /// The list is complete if all processes stop before `deadline`, because a suspended one cannot start another.
-async fn suspend_all(known_child: Option<Pid>, deadline: Time) -> Vec<Pid> {
+async fn suspend_others(known_child: Option<Pid>, signalled: &[Pid], resumed: &[Pid], deadline: Time) -> Vec<Pid> {
     let mut suspended = Vec::new();
 
     loop {
         // A process finishes a `fork` before it stops, and only then can the child be listed.
         let have_stopped = !suspended.iter().copied().any(is_busy);
 
-        let mut found = list(known_child);
-        found.retain(|process| !suspended.contains(process));
+        let mut found = list(known_child, resumed);
+        found.retain(|process| !suspended.contains(process) && !signalled.contains(process));
 
         send(&found, Signal::STOP);
         suspended.extend(&found);
@@ -93,9 +139,14 @@ fn is_busy(process: Pid) -> bool {
     threads.any(|thread| matches!(read_stat(&thread.path()), Some(ProcessStat { state: 'R' | 'D', .. })))
 }
 
-/// Without `/proc`, this finds only `known_child`.
-fn list(known_child: Option<Pid>) -> Vec<Pid> {
-    let processes = descendants_of(getpid().as_raw_pid(), children_by_parent());
+/// Leaves out the descendants of `pruned`. Without `/proc`, this finds only `known_child`.
+fn list(known_child: Option<Pid>, pruned: &[Pid]) -> Vec<Pid> {
+    let mut children = children_by_parent();
+    for parent in pruned {
+        children.remove(&parent.as_raw_pid());
+    }
+
+    let processes = descendants_of(getpid().as_raw_pid(), children);
     if processes.is_empty() {
         return Vec::from_iter(known_child);
     }
@@ -128,7 +179,7 @@ pub(super) async fn kill_all(
     mut on_exit: impl FnMut(Pid, WaitStatus),
 ) -> Result<(), CliError> {
     for _ in 0..KILL_ROUNDS_MAX {
-        send(&list(known_child.take()), Signal::KILL);
+        send(&list(known_child.take(), &[]), Signal::KILL);
         tokio::time::sleep(KILL_INTERVAL).await;
 
         if !reap(&mut on_exit) {
@@ -170,6 +221,31 @@ fn parse_stat(stat: &str) -> Option<ProcessStat> {
     Some(ProcessStat { state, parent, group })
 }
 
+fn read_sigterm_status(process: Pid) -> Option<SigtermStatus> {
+    let status = std::fs::read(format!("/proc/{}/status", process.as_raw_pid())).ok()?;
+    parse_sigterm_status(&String::from_utf8_lossy(&status))
+}
+
+/// `None` for a zombie, which keeps showing the signal that ended it.
+fn parse_sigterm_status(status: &str) -> Option<SigtermStatus> {
+    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+
+    if field("State:")?.starts_with('Z') {
+        return None;
+    }
+
+    let has_sigterm = |name: &str| {
+        let signals = u128::from_str_radix(field(name)?, 16).ok()?;
+        Some(signals & (1 << (Signal::TERM.as_raw() - 1)) != 0)
+    };
+
+    Some(SigtermStatus {
+        is_blocked: has_sigterm("SigBlk:")?,
+        is_caught: has_sigterm("SigCgt:")?,
+        is_pending: has_sigterm("ShdPnd:")?,
+    })
+}
+
 /// Parents come first, so that a script is stopped before it can react to the end of its child.
 fn descendants_of(root: i32, mut children: BTreeMap<i32, Vec<i32>>) -> Vec<i32> {
     let mut found = children.remove(&root).unwrap_or_default();
@@ -192,6 +268,15 @@ mod tests {
     fn a_name_with_spaces_and_brackets_does_not_hide_the_parent() {
         assert_eq!(parse_stat("7 (a) S 9 (b) R 3 7 7 0"), Some(ProcessStat { state: 'R', parent: 3, group: 7 }));
         assert_eq!(parse_stat(""), None);
+    }
+
+    #[test]
+    fn a_blocked_sigterm_is_pending_until_the_process_is_a_zombie() {
+        let masks = "ShdPnd:\t0000000000004000\nSigBlk:\t0000000000014002\nSigCgt:\t0000000000010002\n";
+        let blocked = SigtermStatus { is_blocked: true, is_caught: false, is_pending: true };
+
+        assert_eq!(parse_sigterm_status(&format!("State:\tT (stopped)\n{masks}")), Some(blocked));
+        assert_eq!(parse_sigterm_status(&format!("State:\tZ (zombie)\n{masks}")), None);
     }
 
     #[test]

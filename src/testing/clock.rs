@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
-use crate::types::{Clock, Machine, Time};
+use crate::types::{Clock, HostClocks, Time};
 
 /// The reading of every clock when the ring is built. Well above zero, like that of a machine with a day of uptime.
 const START: Duration = Duration::from_secs(24 * 3600);
@@ -37,7 +37,7 @@ impl Clock for SimulatedMachine {
     }
 }
 
-impl Machine for SimulatedMachine {
+impl HostClocks for SimulatedMachine {
     fn boot_id(&self) -> String {
         format!("{:?}", self.boot.at)
     }

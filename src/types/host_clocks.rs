@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use super::{BootClock, Clock};
 
 /// A machine during one boot. Its [`Clock`] is the boot clock, which is never stepped but restarts at each boot.
-pub(crate) trait Machine: Clock + Debug + RefUnwindSafe {
+pub(crate) trait HostClocks: Clock + Debug + RefUnwindSafe {
     /// Empty if the platform has none.
     fn boot_id(&self) -> String;
 
@@ -21,7 +21,7 @@ pub(crate) trait Machine: Clock + Debug + RefUnwindSafe {
     }
 }
 
-impl Machine for BootClock {
+impl HostClocks for BootClock {
     /// Read once, because no descriptor may be free later.
     fn boot_id(&self) -> String {
         static ID: LazyLock<String> =

@@ -14,8 +14,8 @@ mod flow;
 #[doc(hidden)]
 pub mod guard;
 mod hash;
+mod host_clocks;
 mod ids;
-mod machine;
 mod process;
 mod random;
 mod read_from;
@@ -41,11 +41,11 @@ pub(crate) use error_code::{NOT_EXECUTED, OUTCOME_UNKNOWN, http_status_of};
 pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, SendWindow, ThreadLimit};
 pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
+pub(crate) use host_clocks::HostClocks;
 pub use ids::{
     Epoch, FencingToken, Generation, Incarnation, InvalidName, NAME_MAX_BYTES, NodeId, NodeName, PartitionCount,
     PartitionId, RingName,
 };
-pub(crate) use machine::Machine;
 pub use process::Process;
 pub use random::RandomSource;
 pub use read_from::{ReadFrom, UnknownReadFrom};

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
 
-use super::{BootClock, Machine};
+use super::{BootClock, HostClocks};
 
 /// Spawns tasks, either directly on tokio or under the control of a simulation. Clones refer to the same process.
 ///
@@ -46,7 +46,7 @@ enum RunMode {
 struct ProcessControl {
     state: Mutex<ProcessControlState>,
     /// `None` for the real machine.
-    machine: Option<Arc<dyn Machine>>,
+    machine: Option<Arc<dyn HostClocks>>,
 }
 
 #[derive(Debug, Default)]
@@ -73,11 +73,11 @@ impl Process {
 
     /// A simulated process on a simulated machine.
     #[cfg(feature = "testing")]
-    pub(crate) fn simulated_on(machine: Arc<dyn Machine>) -> Self {
+    pub(crate) fn simulated_on(machine: Arc<dyn HostClocks>) -> Self {
         Self { control: Some(Arc::new(ProcessControl { state: Mutex::default(), machine: Some(machine) })) }
     }
 
-    pub(crate) fn machine(&self) -> Arc<dyn Machine> {
+    pub(crate) fn machine(&self) -> Arc<dyn HostClocks> {
         let simulated = self.control.as_ref().and_then(|control| control.machine.clone());
         simulated.unwrap_or_else(|| Arc::new(BootClock))
     }

@@ -129,7 +129,11 @@ impl FallbackPass<'_> {
         let is_unchanged = (self.position)(partition).is_some_and(|(_, version)| version == at);
         let is_wanted = self.wal.state().fallbacks.get(&partition) == Some(&Fallback::Wanted);
 
-        if let Some(staged) = staged.filter(|_| is_unchanged && is_wanted) {
+        if !is_unchanged || !is_wanted {
+            return Ok(());
+        }
+
+        if let Some(staged) = staged {
             staged.commit_as(&path(dir, partition))?;
             dir.sync()?;
         }

@@ -12,7 +12,7 @@ use tempfile::NamedTempFile;
 
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::NodeParts;
-use crate::types::{Machine, PartitionId};
+use crate::types::{HostClocks, PartitionId};
 
 /// The kinds of numbered files: `<ring>.<node>.<number>.<extension>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -155,11 +155,11 @@ pub(in crate::node) struct DataDir {
     lock_file: Mutex<Arc<File>>,
     disturbances: AtomicU64,
     /// Its clocks date the files.
-    pub(super) machine: Arc<dyn Machine>,
+    pub(super) machine: Arc<dyn HostClocks>,
 }
 
 impl DataDir {
-    fn new(folder: &Path, prefix: String, lock_file: File, machine: Arc<dyn Machine>) -> Self {
+    fn new(folder: &Path, prefix: String, lock_file: File, machine: Arc<dyn HostClocks>) -> Self {
         let lock_file = Mutex::new(Arc::new(lock_file));
 
         Self { folder: folder.to_owned(), prefix, lock_file, disturbances: AtomicU64::new(0), machine }

@@ -35,7 +35,7 @@ use super::stamp::WalPosition;
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
 use crate::service::Service;
-use crate::types::{BootClock, Clock, Epoch, Generation, Machine, PartitionId, SharedSort, Time, Version};
+use crate::types::{BootClock, Clock, Epoch, Generation, HostClocks, PartitionId, SharedSort, Time, Version};
 
 const MAGIC: [u8; 5] = *b"NRCP\x01";
 const CHUNK_BYTES: usize = 1024 * 1024;
@@ -311,7 +311,7 @@ pub(super) struct SnapshotReader<'a> {
     pub(super) bounds: Bounds,
     /// Measures the age of a file that was written since the last boot.
     pub(super) boot_clock: &'a dyn Clock,
-    pub(super) machine: &'a dyn Machine,
+    pub(super) machine: &'a dyn HostClocks,
 }
 
 impl SnapshotReader<'_> {

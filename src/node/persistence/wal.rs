@@ -53,7 +53,7 @@ use super::rebooted::RebootedReplicas;
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::RingShape;
 use crate::replica::ReplicatedChange;
-use crate::types::{Epoch, Generation, KeyHash, Machine, PartitionCount, PartitionId, Throttle, Version};
+use crate::types::{Epoch, Generation, HostClocks, KeyHash, PartitionCount, PartitionId, Throttle, Version};
 
 pub(super) const MAGIC: [u8; 5] = *b"NRJL\x01";
 /// Length and checksum.
@@ -117,7 +117,7 @@ pub(super) struct WalHeader {
 }
 
 impl WalHeader {
-    fn new(shape: &RingShape, incarnation: Uuid, machine: &dyn Machine) -> Self {
+    fn new(shape: &RingShape, incarnation: Uuid, machine: &dyn HostClocks) -> Self {
         let RingShape { nonce: ring, generation, partitions, key_hash } = *shape;
         let boot = machine.boot_id();
         let since_boot_ms = machine.since_boot_ms();

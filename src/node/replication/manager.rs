@@ -509,7 +509,8 @@ impl ReplicaManager {
     }
 
     pub(super) fn rebooted(&self) -> Option<&RebootedReplicas> {
-        self.wal.as_ref().filter(|_| self.context.has_state).map(|wal| &wal.rebooted)
+        let wal = self.wal.as_ref()?;
+        self.context.has_state.then_some(&wal.rebooted)
     }
 
     /// Whether the replica's deadlines were aged by the wall clock.

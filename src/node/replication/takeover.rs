@@ -123,7 +123,9 @@ impl Takeover<'_> {
             // owner.
             ReplicaSlot::Follows(follower) => {
                 let is_consistent = follower.is_consistent();
-                follower.promise(self.epoch).filter(|_| is_consistent)
+                let version = follower.promise(self.epoch)?;
+
+                is_consistent.then_some(version)
             }
             ReplicaSlot::Leads(leader) => leader.tail(),
         }

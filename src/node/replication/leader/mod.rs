@@ -354,7 +354,10 @@ impl LeaderHandle {
     /// Waits until the writes that `node` has acknowledged are on its disk, unless its log is failing. Returns `false`
     /// if ownership ends first, or the node stops being a peer or being live.
     pub(super) async fn wait_until_saved(&self, node: &NodeId, is_live: impl Fn() -> bool) -> bool {
-        let Some(log) = self.durable_log.as_ref().filter(|_| holds(Guard::SavedBeforeJoining)) else { return true };
+        let Some(log) = &self.durable_log else { return true };
+        if !holds(Guard::SavedBeforeJoining) {
+            return true;
+        }
 
         let peer = self.progress().into_iter().find(|peer| peer.node == *node);
         let version = peer.and_then(|peer| peer.acknowledged).unwrap_or_default();

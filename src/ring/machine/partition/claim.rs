@@ -23,6 +23,19 @@ pub(super) struct ClaimRequest {
     pub(super) abandoned: Option<Handoff>,
 }
 
+impl ClaimRequest {
+    /// A claim that needs no recovery, because this node has the partition's state.
+    pub(super) fn held(
+        expected: Revision,
+        epoch: Epoch,
+        origin: Origin,
+        replicas: Vec<NodeId>,
+        eligible: Vec<NodeId>,
+    ) -> Self {
+        Self { expected, epoch, origin, replicas, eligible, state: ClaimState::Held, terms: None, abandoned: None }
+    }
+}
+
 /// Parks the partition's requests and writes this node's claim.
 pub(super) fn begin(state: &mut MachineState, partition: PartitionId, request: ClaimRequest) {
     let Some(me) = state.id() else { return };

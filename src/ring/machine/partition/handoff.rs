@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::claim::{self, ClaimRequest};
 use super::successor::{self, Successor};
 use super::{eligibility, exclusion, probation, refill, release, replica_set};
-use crate::coord::{ClaimState, MemberState, Revision};
+use crate::coord::{MemberState, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::failure::{FailureKind, StepFailure};
 use crate::ring::io::{Action, Offer, OpId, RefillOutcome};
@@ -388,20 +388,9 @@ fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
         let epoch = handoff.epoch.next();
         let replicas = replica_set::own_set(state, partition).to_vec();
         let eligible = eligibility::for_set(state, partition, &replicas);
-        let abandoned = Some(handoff);
-        let origin = Origin::Abandoned;
-        let request = ClaimRequest {
-            expected,
-            epoch,
-            origin,
-            replicas,
-            eligible,
-            state: ClaimState::Held,
-            terms: None,
-            abandoned,
-        };
+        let request = ClaimRequest::held(expected, epoch, Origin::Abandoned, replicas, eligible);
 
-        claim::begin(state, partition, request);
+        claim::begin(state, partition, ClaimRequest { abandoned: Some(handoff), ..request });
     }
 }
 
@@ -430,17 +419,7 @@ pub(crate) fn handle_offer(state: &mut MachineState, op: OpId, offer: &Offer) {
         let epoch = offer.epoch.next();
         let replicas = offer.replicas.clone();
         let eligible = eligibility::for_set(state, offer.partition, &replicas);
-        let origin = Origin::Switch;
-        let request = ClaimRequest {
-            expected,
-            epoch,
-            origin,
-            replicas,
-            eligible,
-            state: ClaimState::Held,
-            terms: None,
-            abandoned: None,
-        };
+        let request = ClaimRequest::held(expected, epoch, Origin::Switch, replicas, eligible);
 
         claim::begin(state, offer.partition, request);
     }

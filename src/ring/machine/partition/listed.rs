@@ -47,7 +47,7 @@ pub(super) struct Listed<'a> {
 
 /// A recovering claim, and the terms of the takeover that follows it.
 #[derive(Debug, Default)]
-pub(super) struct Recovery {
+pub(super) struct RecoveringClaim {
     pub(super) replicas: Vec<NodeId>,
     pub(super) eligible: Vec<NodeId>,
     pub(super) terms: Option<RecoveryTerms>,
@@ -164,7 +164,11 @@ impl<'a> Listed<'a> {
 
     /// The time until `on-loss accept` ends the wait. `None` if the wait has no end, or has not been timed yet.
     pub(super) fn remaining_wait(&self) -> Option<Duration> {
-        let deadline = self.deadline().filter(|_| accepts_loss(self.state))?;
+        if !accepts_loss(self.state) {
+            return None;
+        }
+
+        let deadline = self.deadline()?;
         Some(deadline.since(self.state.now))
     }
 
@@ -174,7 +178,7 @@ impl<'a> Listed<'a> {
     }
 
     /// This node's claim to a protected partition. It drops no name, so that a takeover can fail at any point.
-    pub(super) fn protected_recovery(&self, me: &NodeId) -> Recovery {
+    pub(super) fn protected_recovery(&self, me: &NodeId) -> RecoveringClaim {
         let mut eligible = self.state.view.eligible(self.partition).to_vec();
         let (own_entries, replicas): (Vec<NodeId>, _) =
             self.claim.replicas.iter().cloned().partition(|id| id.node == me.node);
@@ -192,7 +196,7 @@ impl<'a> Listed<'a> {
         let answers_needed = if is_wait_over { 1 } else { self.answers_needed() };
         let terms = RecoveryTerms { answers_needed, awaits_disks, ..self.unprotected_terms() };
 
-        Recovery { replicas, eligible, terms: Some(terms) }
+        RecoveringClaim { replicas, eligible, terms: Some(terms) }
     }
 
     /// The terms under the rules for caches, which still let a confirmed replica decide the deadlines.
@@ -205,7 +209,7 @@ impl<'a> Listed<'a> {
 }
 
 /// Starts timing the wait for listed nodes, once per revision of the claim. The timer also runs under `on-loss wait`,
-/// so that a change to `accept` does not start it anew.
+/// so that a change to `accept` does not restart it.
 pub(super) fn time_wait(state: &mut MachineState, partition: PartitionId) {
     let Some(listed) = Listed::if_protected(state, partition) else { return };
     if !listed.lacks_answer() || listed.deadline().is_some() {

@@ -33,7 +33,7 @@
 use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
-use super::listed::{self, Listed, Recovery};
+use super::listed::{self, Listed, RecoveringClaim};
 use super::{completeness, exclusion, keeper, release, replica_set};
 use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, Revision};
 use crate::ring::event::{Event, Origin};
@@ -53,7 +53,7 @@ enum TakeoverSource {
     /// There were replicas, but all are gone.
     Lost,
     /// Some replicas survive.
-    Survivors(Recovery),
+    Survivors(RecoveringClaim),
 }
 
 /// The terms on which a partition without a live owner can be claimed.
@@ -240,7 +240,7 @@ fn decide_among_listed(state: &MachineState, partition: PartitionId, me: &NodeId
 fn recover_from(state: &MachineState, partition: PartitionId, survivors: Vec<NodeId>) -> Decision {
     let terms = Listed::of(state, partition).map(|listed| listed.unprotected_terms());
 
-    Decision::Claim(TakeoverSource::Survivors(Recovery { replicas: survivors, eligible: Vec::new(), terms }))
+    Decision::Claim(TakeoverSource::Survivors(RecoveringClaim { replicas: survivors, eligible: Vec::new(), terms }))
 }
 
 /// The partition's claim and its revision, if this node's service replicates and the claim leads to any replicas, live
@@ -383,9 +383,9 @@ fn begin_claim(state: &mut MachineState, partition: PartitionId, vacancy: Vacanc
         state.emit(Event::Lost { partition, accepted: true });
     }
 
-    let (Recovery { replicas, eligible, terms }, claim_state) = match source {
+    let (RecoveringClaim { replicas, eligible, terms }, claim_state) = match source {
         TakeoverSource::Survivors(recovery) => (recovery, ClaimState::Recovering),
-        TakeoverSource::Nothing | TakeoverSource::Lost => (Recovery::default(), ClaimState::Held),
+        TakeoverSource::Nothing | TakeoverSource::Lost => (RecoveringClaim::default(), ClaimState::Held),
     };
 
     let Vacancy { expected, epoch, origin } = vacancy;
@@ -518,12 +518,14 @@ pub(crate) fn wait_of(state: &MachineState, partition: PartitionId) -> Option<Pa
             return is_waiting.then(|| PartitionWait::SecondNode { awaited: listed.absent(), remaining });
         }
 
-        if let Some(left) = remaining.filter(|_| is_waiting) {
+        if is_waiting && let Some(left) = remaining {
             return Some(PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost: listed.absent() }));
         }
 
         // Do not name a node that is back without its data.
-        if let Some(report) = loss_report(state, partition).filter(|_| !listed.absent().is_empty()) {
+        if !listed.absent().is_empty()
+            && let Some(report) = loss_report(state, partition)
+        {
             return Some(PartitionWait::Lost(WaitReport { lost: listed.absent(), ..report }));
         }
     }

@@ -156,10 +156,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .formerly("keep")
         .described_default("none"),
     Setting::new("snapshot-interval", Persistence, ReplicatingNode)
-        .help(
-            "DURATION",
-            "Survive crashes: keep a write-ahead log in --data-dir and take a snapshot this often, 10s to 1h",
-        )
+        .help("DURATION", "Survive crashes: log to --data-dir, and take a snapshot at least this often, 10s to 1h")
         .formerly("keep-every")
         .described_default("off"),
     Setting::new("supervise", Ring, AnyNode)

@@ -36,7 +36,8 @@ const DEFAULT_DEDUP_WINDOW: Duration = Duration::from_secs(600);
 pub(crate) const DEDUP_WINDOWS: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3600);
 const DEFAULT_BACKGROUND_CONCURRENCY: usize = 64;
-const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
+/// Only a bound, so that deleted state leaves the disk. The size of the log starts most rounds of snapshots.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit for one change, if the NATS server's `max_payload` allows it.
 const CHANGE_MAX_BYTES: usize = 768 * 1024;

@@ -42,7 +42,7 @@ fn adapt_node_flag(flag: Arg) -> Arg {
         }
         "memory" => flag.help("Memory limit for state and its replicas [default: 1GiB, or less to fit a container]").help_heading(STATE),
         "data-dir" => flag.help("Keep a write-ahead log and snapshots here (unencrypted), so that state survives a restart of all nodes").help_heading(STATE),
-        "snapshot-interval" => flag.help("How often to take a snapshot in --data-dir, 10s to 1h [default: 1m]").help_heading(STATE),
+        "snapshot-interval" => flag.help("Longest time from a change to a snapshot, 10s to 1h [default: a day]").help_heading(STATE),
         "on-loss" => flag.help("Policy of a new ring when a partition loses all replicas: accept (restart it empty) or wait [default: accept, or wait with --data-dir]").help_heading(STATE),
         name => match find_setting(name).map(|setting| setting.scope) {
             Some(SettingScope::CacheNode) => flag.hide(true),

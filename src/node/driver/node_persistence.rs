@@ -29,6 +29,8 @@ use crate::types::{NodeId, PartitionId};
 
 /// Polling interval, which bounds how stale the saved claims are if the node is killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Longest interval between writes of the ring file.
+const RING_FILE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks whether an operator has removed the files that were moved aside.
 const UNUSED_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between searches for the files of another node name. Nodes that start together have locked theirs by then.
@@ -73,7 +75,7 @@ pub(super) struct FinalState {
 /// A node's persistence. Does nothing without a data directory.
 pub(in crate::node) struct NodePersistence {
     parts: Arc<NodeParts>,
-    /// Checkpoint interval; also enables the write-ahead log. With `None`, replicas are saved only on drain.
+    /// Longest time from a change to a round of checkpoints; also enables the write-ahead log. With `None`, replicas are saved only on drain.
     checkpoint_interval: Option<Duration>,
     dir: Option<Arc<DataDir>>,
     wal: Option<Arc<Wal>>,
@@ -269,11 +271,12 @@ impl NodePersistence {
     /// Rewrites the ring file whenever its content changes, until the incarnation ends.
     async fn update_ring_file(&self, dir: &DataDir, agreed: &AgreedMeta, poller: &MachinePoller) {
         let Some(interval) = self.checkpoint_interval else { return };
+        let interval = interval.min(RING_FILE_INTERVAL_MAX);
 
         let mut saved_version = None;
         loop {
             let changed = |machine: &Machine| {
-                // Rewrite periodically even without changes, in case the file alone was removed.
+                // Rewrite periodically even without changes, to keep the highest revision recent.
                 let period = self.parts.clock.now().as_nanos() / interval.as_nanos().max(1) as u64;
                 let version = Some((machine.id()?, machine.backup_version(), period, dir.disturbances()));
                 (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
@@ -294,7 +297,6 @@ impl NodePersistence {
         backup: MetadataBackup,
     ) -> bool {
         let Some(dir) = self.dir.clone() else { return false };
-        let alert = self.alert.clone();
 
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let meta = Meta { nonce, generation, partitions, key_hash };
@@ -305,10 +307,19 @@ impl NodePersistence {
 
         let write = move || {
             let _guard = guard;
-            file.write(&dir, &alert)
+            file.write(&dir).map_err(|error| error.to_string())
         };
 
-        self.parts.process.run_blocking(write).await.unwrap_or(false)
+        let Ok(result) = self.parts.process.run_blocking(write).await else { return false };
+        let is_written = result.is_ok();
+
+        match (&self.wal, result) {
+            (Some(wal), result) => wal.record_ring_file(result),
+            (None, Err(error)) => tracing::warn!(%error, "cannot save the ring's metadata"),
+            (None, Ok(())) => {}
+        }
+
+        is_written
     }
 
     /// Decides the fate of the files found at startup, then keeps the alert about unused files current.

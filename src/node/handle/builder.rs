@@ -256,9 +256,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Interval between snapshots of all replicas to the directory [`RejoinSettings::keep`]. Setting it also logs each
-    /// change immediately, so that a killed node recovers its data. With `None`, the default, replicas are saved only
-    /// when the node drains. The program's flag for this is `--snapshot-interval`.
+    /// Logs each change to the directory [`RejoinSettings::keep`], so that a killed node recovers its data. Snapshots of
+    /// all replicas replace the log when it outgrows them, and at this interval unless nothing has changed. With `None`,
+    /// the default, replicas are saved only when the node drains. The program's flag for this is `--snapshot-interval`.
     #[must_use]
     pub fn keep_every(mut self, interval: Option<Duration>) -> Self {
         self.checkpoint_interval = interval;

@@ -1,6 +1,6 @@
 //! Passes the state of the data directory to the health monitor.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The conditions that are reported as alerts. Clones share them.
@@ -9,9 +9,7 @@ pub(in crate::node) struct PersistenceAlert(Arc<Mutex<Conditions>>);
 
 #[derive(Debug, Default)]
 struct Conditions {
-    write_error: Option<String>,
-    /// The configured path, while the directory has another name. That explains any `write_error`.
-    renamed_from: Option<PathBuf>,
+    log_problem: Option<String>,
     /// The directories of files that were moved aside, oldest first.
     unused: Vec<PathBuf>,
     /// Describes the files that an earlier ring has left under other node names.
@@ -22,27 +20,13 @@ struct Conditions {
 }
 
 impl PersistenceAlert {
-    /// Why the node cannot write to the directory.
+    /// What is wrong with the write-ahead log or its directory.
     pub(in crate::node) fn get(&self) -> Option<String> {
-        let conditions = self.conditions();
-
-        match &conditions.renamed_from {
-            Some(path) => Some(format!("cannot write to {}: the directory was renamed", path.display())),
-            None => conditions.write_error.clone(),
-        }
+        self.conditions().log_problem.clone()
     }
 
-    pub(super) fn set_renamed(&self, configured_path: &Path) {
-        self.conditions().renamed_from = Some(configured_path.to_owned());
-    }
-
-    /// Returns whether the directory was marked as renamed.
-    pub(super) fn clear_renamed(&self) -> bool {
-        self.conditions().renamed_from.take().is_some()
-    }
-
-    pub(in crate::node) fn set(&self, path: &Path, error: &dyn std::fmt::Display) {
-        self.conditions().write_error = Some(format!("cannot write to {}: {error}", path.display()));
+    pub(super) fn set_log_problem(&self, description: Option<String>) {
+        self.conditions().log_problem = description;
     }
 
     #[cfg(feature = "testing")]
@@ -58,10 +42,6 @@ impl PersistenceAlert {
         }
 
         Ok(())
-    }
-
-    pub(super) fn clear(&self) {
-        self.conditions().write_error = None;
     }
 
     /// Describes the files that were moved aside or left under another node name, if there are any.

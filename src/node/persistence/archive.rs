@@ -146,8 +146,7 @@ impl Archive {
             return Ok(());
         }
 
-        let number = unused_folders(dir)?.last_key_value().map_or(1, |(number, _)| number + 1);
-        let path = dir.path(&format!("{UNUSED}{number}"));
+        let path = next_unused_folder(dir)?;
         std::fs::rename(&self.path, &path).map_err(at(&self.path))?;
         tracing::warn!(
             reason, folder = %path.display(),
@@ -176,6 +175,12 @@ fn unused_folders(dir: &DataDir) -> io::Result<BTreeMap<u64, PathBuf>> {
     let prefix = format!("{}.{UNUSED}", dir.prefix);
     let number = |path: &Path| path.file_name()?.to_str()?.strip_prefix(&prefix)?.parse().ok();
     Ok(paths_in(&dir.folder)?.into_iter().filter_map(|path| Some((number(&path)?, path))).collect())
+}
+
+/// The path for the next directory of files that are moved aside.
+pub(super) fn next_unused_folder(dir: &DataDir) -> io::Result<PathBuf> {
+    let number = unused_folders(dir)?.last_key_value().map_or(1, |(number, _)| number + 1);
+    Ok(dir.path(&format!("{UNUSED}{number}")))
 }
 
 /// Raises or resolves the alert about files that were moved aside. Blocks.

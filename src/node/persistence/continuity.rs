@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use super::log_file::MAGIC;
 use super::stamp::WalPosition;
-use super::wal::{MAGIC, WalHeader, WalRecord};
+use super::wal::{WalHeader, WalRecord};
 use crate::types::PartitionId;
 
 /// A checkpoint and the position from which the logs continue it.

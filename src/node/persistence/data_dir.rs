@@ -13,10 +13,11 @@ use super::alert::PersistenceAlert;
 use super::archive::{Archive, OpenReplicas};
 use super::continuity::Continuity;
 use super::fallback_files;
-use super::files::{DataDir, DataFile, FileKind, at, end_of_logs, if_present};
+use super::files::{DataDir, DataFile, FileKind, at, end_of_logs};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
-use super::inspection::take_inventory;
 use super::loaded::{LoadedFiles, doubtful_incarnations};
+use super::log_health::LogInput;
+use super::reclaim::reclaim;
 use super::replay::replay;
 use super::retained::RetainedReplicas;
 use super::ring_file::RingFile;
@@ -76,6 +77,8 @@ pub(in crate::node) fn load(
     options: DataDirOptions,
 ) -> io::Result<Loaded> {
     dir.remove_temp_files()?;
+    dir.adopt_files()?;
+
     let files = dir.list()?;
     let stamp = Stamp::read(&dir.lock_file()).map_err(at(&dir.path("lock")))?.unwrap_or_default();
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
@@ -94,6 +97,8 @@ pub(in crate::node) fn load(
     let archived = archive(dir, parts, &files, stamp, &recovery, &options)?;
 
     let RecoveredFiles { mut state, is_from_log, .. } = recovery;
+
+    let is_from_earlier_boot = !state.rebooted.is_empty();
 
     // A cache's entries may expire early or late.
     let has_state = parts.service.exclusive_kind().is_some();
@@ -114,7 +119,11 @@ pub(in crate::node) fn load(
 
         state.rebooted.iter().for_each(|partition| wal.rebooted.insert(*partition));
 
-        take_inventory(&wal)?;
+        // Until a round has dated the files by this boot's clock, each restart would depend on the wall clock again.
+        if is_from_log && is_from_earlier_boot {
+            wal.report(LogInput::RoundPending);
+        }
+
         Some(wal)
     } else {
         // Without a log, the files become stale as soon as the node runs. From now on only the archive has them.
@@ -227,6 +236,7 @@ fn continue_logs(dir: &DataDir, files: &[DataFile], state: &RecoveredState, stam
         incarnation: state.incarnation.unwrap_or_default(),
         stamp: Stamp { synced: state.log_end, ..stamp },
         recoverable: state.followers.keys().copied().collect(),
+        changed_since_wall_ms: if state.has_logged_writes { state.first_log_wall_ms } else { None },
     })
 }
 
@@ -249,7 +259,14 @@ fn convert_snapshots(writer: &SnapshotWriter<'_>, state: &RecoveredState) -> io:
     }
 
     let incarnation = state.incarnation.unwrap_or_default();
-    Ok(WalStart { log: replay_from.log, previous_end: None, incarnation, stamp: Stamp::default(), recoverable })
+    Ok(WalStart {
+        log: replay_from.log,
+        previous_end: None,
+        incarnation,
+        stamp: Stamp::default(),
+        recoverable,
+        changed_since_wall_ms: None,
+    })
 }
 
 /// Removes the logs and checkpoints.
@@ -264,14 +281,15 @@ fn remove_logs(dir: &DataDir) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes all files from which the next process could resume.
+/// Removes all files from which the next process could resume. Those that this process did not write are moved aside.
 pub(in crate::node) fn remove_files(dir: &DataDir) -> io::Result<()> {
+    reclaim(dir)?;
     remove_logs(dir)?;
     dir.remove(|_| true)?;
     fallback_files::list(dir)?.into_keys().try_for_each(|partition| fallback_files::remove(dir, partition))?;
 
     for path in [usage_file::path(dir), RingFile::path(dir)] {
-        if_present(std::fs::remove_file(&path)).map_err(at(&path))?;
+        dir.remove_file(&path)?;
     }
 
     Ok(())
@@ -288,7 +306,7 @@ pub(in crate::node) fn save(
     last_replicas: &BTreeSet<PartitionId>,
 ) -> BTreeSet<PartitionId> {
     // Without a log, a renamed directory holds nothing that is worth continuing.
-    if let Err(error) = dir.recreate_unless_in_place() {
+    if let Err(error) = reclaim(dir) {
         tracing::warn!(%error, "failed to save replicas to disk; none will be available after a restart");
         return retained.partitions();
     }

@@ -134,7 +134,7 @@ impl FallbackPass<'_> {
         }
 
         if let Some(staged) = staged {
-            staged.commit_as(&path(dir, partition))?;
+            staged.commit_as(dir, &path(dir, partition))?;
             dir.sync()?;
         }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::files::{DataDir, at, if_present, paths_in};
+use super::files::{DataDir, paths_in};
 use crate::types::{PartitionId, Version};
 
 const EXTENSION: &str = "prev";
@@ -39,6 +39,5 @@ pub(super) fn list(dir: &DataDir) -> io::Result<Fallbacks> {
 
 /// Blocks.
 pub(super) fn remove(dir: &DataDir, partition: PartitionId) -> io::Result<()> {
-    let path = path(dir, partition);
-    if_present(std::fs::remove_file(&path)).map(drop).map_err(at(&path))
+    dir.remove_file(&path(dir, partition))
 }

@@ -1,6 +1,8 @@
 //! Names, lists, locks and removes one node's files in the data directory. Several nodes may share a directory, so
-//! every file name begins with `<ring>.<node>`. All functions block.
+//! every file name begins with `<ring>.<node>`. A file is replaced or removed only if it is in the inventory. All
+//! functions block.
 
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -10,9 +12,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tempfile::NamedTempFile;
 
+use super::inventory::{Inventory, Provenance};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::NodeParts;
 use crate::types::{HostClocks, PartitionId};
+
+/// The extensions of the files that a running node replaces or removes.
+const INVENTORY_EXTENSIONS: [&str; 6] = ["copy", "base", "log", "prev", "ring", "usage"];
 
 /// The kinds of numbered files: `<ring>.<node>.<number>.<extension>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,6 +152,20 @@ pub(super) enum FileLocation {
     Lost,
 }
 
+/// How the directory differs from the inventory.
+#[derive(Debug, Default)]
+pub(super) struct Differences {
+    /// The files that another process has added, changed or replaced.
+    pub(super) foreign: Vec<PathBuf>,
+    pub(super) missing: Vec<PathBuf>,
+}
+
+impl Differences {
+    pub(super) fn is_empty(&self) -> bool {
+        self.foreign.is_empty() && self.missing.is_empty()
+    }
+}
+
 /// One node's files in the data directory, locked against other processes.
 #[derive(Debug)]
 pub(in crate::node) struct DataDir {
@@ -153,6 +173,10 @@ pub(in crate::node) struct DataDir {
     pub(super) prefix: String,
     /// `<ring>.<node>.lock`, which also holds the [`Stamp`].
     lock_file: Mutex<Arc<File>>,
+    /// Locked from the check of a file until it has been replaced or removed.
+    inventory: Mutex<Inventory>,
+    /// Where foreign files were last moved.
+    folder_for_foreign_files: Mutex<Option<PathBuf>>,
     disturbances: AtomicU64,
     /// Its clocks date the files.
     pub(super) machine: Arc<dyn HostClocks>,
@@ -160,9 +184,15 @@ pub(in crate::node) struct DataDir {
 
 impl DataDir {
     fn new(folder: &Path, prefix: String, lock_file: File, machine: Arc<dyn HostClocks>) -> Self {
-        let lock_file = Mutex::new(Arc::new(lock_file));
-
-        Self { folder: folder.to_owned(), prefix, lock_file, disturbances: AtomicU64::new(0), machine }
+        Self {
+            folder: folder.to_owned(),
+            prefix,
+            lock_file: Mutex::new(Arc::new(lock_file)),
+            inventory: Mutex::default(),
+            folder_for_foreign_files: Mutex::default(),
+            disturbances: AtomicU64::new(0),
+            machine,
+        }
     }
 
     /// Locks the node's files. Returns `None` if another process holds the lock.
@@ -202,33 +232,24 @@ impl DataDir {
         }
     }
 
-    /// Creates the directory and the lock file again if they were removed. Locks a directory that has replaced them.
-    pub(super) fn recreate_if_removed(&self) -> io::Result<()> {
-        match self.locate_lock_file()? {
-            FileLocation::InPlace | FileLocation::MovedWithDirectory => Ok(()),
-            FileLocation::Lost => self.recreate(),
-        }
-    }
-
-    /// Like [`DataDir::recreate_if_removed`], but also gives up a directory that was renamed.
-    pub(super) fn recreate_unless_in_place(&self) -> io::Result<()> {
-        match self.locate_lock_file()? {
-            FileLocation::InPlace => Ok(()),
-            FileLocation::MovedWithDirectory | FileLocation::Lost => self.recreate(),
-        }
-    }
-
-    fn locate_lock_file(&self) -> io::Result<FileLocation> {
+    pub(super) fn locate_lock_file(&self) -> io::Result<FileLocation> {
         self.locate(&self.lock_file(), &lock_path(&self.folder, &self.prefix))
     }
 
-    fn recreate(&self) -> io::Result<()> {
-        let file = open_locked(&self.folder, &self.prefix)?;
-        let file = file.ok_or_else(|| io::Error::other("another process has locked the directory"))?;
+    /// Locks the lock file at the configured path. Creates it and the directory if they were removed.
+    pub(super) fn lock_configured_path(&self) -> io::Result<File> {
+        // The mount point of a removed directory still exists, but can hold no file.
+        let explain = |error: io::Error| match error.kind() == io::ErrorKind::NotFound || !self.folder.is_dir() {
+            true => io::Error::new(error.kind(), format!("the directory is gone and cannot be created again: {error}")),
+            false => error,
+        };
 
+        let file = open_locked(&self.folder, &self.prefix).map_err(explain)?;
+        file.ok_or_else(|| io::Error::other("another process has locked the directory"))
+    }
+
+    pub(super) fn replace_lock_file(&self, file: File) {
         *self.lock_slot() = Arc::new(file);
-        self.count_disturbance();
-        Ok(())
     }
 
     pub(super) fn count_disturbance(&self) {
@@ -268,18 +289,26 @@ impl DataDir {
         Ok(data_files_in(&self.folder)?.into_iter().filter(|file| file.prefix == self.prefix).collect())
     }
 
-    /// Removes the data files that `is_obsolete` selects, durably, and returns them.
-    pub(super) fn remove(&self, is_obsolete: impl Fn(&DataFile) -> bool) -> io::Result<Vec<DataFile>> {
+    /// Removes the data files that `is_obsolete` selects, durably. Fails at a foreign one.
+    pub(super) fn remove(&self, is_obsolete: impl Fn(&DataFile) -> bool) -> io::Result<()> {
         let obsolete: Vec<DataFile> = self.list()?.into_iter().filter(is_obsolete).collect();
         for file in &obsolete {
-            std::fs::remove_file(&file.path).map_err(at(&file.path))?;
+            self.remove_file(&file.path)?;
         }
 
         if !obsolete.is_empty() {
             self.sync()?;
         }
 
-        Ok(obsolete)
+        Ok(())
+    }
+
+    /// The space that this user can still fill, if the file system says.
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        let space = rustix::fs::fstatvfs(&*self.lock_file()).ok()?;
+
+        // Some virtual file systems report no blocks at all.
+        (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
@@ -304,6 +333,94 @@ impl DataDir {
             // A leftover is harmless.
             let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
         }
+
+        Ok(())
+    }
+}
+
+// The inventory.
+impl DataDir {
+    pub(super) fn inventory(&self) -> MutexGuard<'_, Inventory> {
+        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn folder_for_foreign_files(&self) -> MutexGuard<'_, Option<PathBuf>> {
+        self.folder_for_foreign_files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The paths in the directory that belong in the inventory.
+    fn inventory_paths(&self) -> io::Result<Vec<PathBuf>> {
+        let prefix = format!("{}.", self.prefix);
+        let is_covered = |path: &PathBuf| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let extension = name.rsplit('.').next().unwrap_or_default();
+
+            name.starts_with(&prefix) && INVENTORY_EXTENSIONS.contains(&extension)
+        };
+
+        Ok(paths_in(&self.folder)?.into_iter().filter(is_covered).collect())
+    }
+
+    /// Accepts the files that are present at startup as this process's own.
+    pub(super) fn adopt_files(&self) -> io::Result<()> {
+        for path in self.inventory_paths()?.into_iter().filter(|path| path.is_file()) {
+            File::open(&path).and_then(|file| self.inventory().add(&path, &file)).map_err(at(&path))?;
+        }
+
+        Ok(())
+    }
+
+    pub(super) fn compare_with_inventory(&self) -> io::Result<Differences> {
+        let mut inventory = self.inventory();
+        let known = BTreeSet::from_iter(inventory.paths().cloned());
+        let present = BTreeSet::from_iter(self.inventory_paths()?);
+        let mut differences = Differences::default();
+
+        for path in known.union(&present) {
+            match inventory.provenance(path).map_err(at(path))? {
+                Provenance::Foreign => differences.foreign.push(path.clone()),
+                Provenance::Absent if known.contains(path) => differences.missing.push(path.clone()),
+                Provenance::Absent | Provenance::Own => {}
+            }
+        }
+
+        Ok(differences)
+    }
+
+    /// Locks the inventory, unless a foreign file has this path.
+    fn reserve(&self, path: &Path) -> io::Result<MutexGuard<'_, Inventory>> {
+        let mut inventory = self.inventory();
+
+        match inventory.provenance(path).map_err(at(path))? {
+            Provenance::Foreign => Err(at(path)(io::Error::other("another process has written this file"))),
+            Provenance::Own | Provenance::Absent => Ok(inventory),
+        }
+    }
+
+    /// Gives a complete temporary file its name, unless a foreign file has that. The caller must sync the directory.
+    pub(super) fn commit(&self, file: NamedTempFile, path: &Path) -> io::Result<()> {
+        let mut inventory = self.reserve(path)?;
+        let file = file.persist(path).map_err(|error| at(path)(error.error))?;
+
+        inventory.add(path, &file).map_err(at(path))
+    }
+
+    /// Creates a file for appending, unless a foreign file has its name. Only this user can read it.
+    pub(super) fn create_growing(&self, path: &Path) -> io::Result<File> {
+        self.remove_file(path)?;
+
+        let mut inventory = self.inventory();
+        let file = File::options().read(true).append(true).create_new(true).mode(0o600).open(path).map_err(at(path))?;
+        inventory.add_growing(path, &file).map_err(at(path))?;
+
+        Ok(file)
+    }
+
+    /// Removes a file if it exists, unless it is foreign. The caller must sync the directory.
+    pub(super) fn remove_file(&self, path: &Path) -> io::Result<()> {
+        let mut inventory = self.reserve(path)?;
+        if_present(std::fs::remove_file(path)).map_err(at(path))?;
+        inventory.forget(path);
 
         Ok(())
     }

@@ -86,6 +86,8 @@ pub(super) struct RecoveredState {
     pub(super) damaged: BTreeSet<PartitionId>,
     /// Whether the logs hold writes, or may do so in a part that cannot be decoded.
     pub(super) has_logged_writes: bool,
+    /// When the oldest log began, on the wall clock.
+    pub(super) first_log_wall_ms: Option<u64>,
     /// Whether the oldest log continues one that is missing and still needed.
     pub(super) lacks_first_log: bool,
     /// A last log that was ignored, because a power failure cut off the end of the log before it.

@@ -1,12 +1,13 @@
 //! Reads the records of one write-ahead log, whose format `wal` describes. All functions block.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::wal::{MAGIC, RECORD_HEAD_BYTES, WalRecord};
+use super::log_file::MAGIC;
+use super::wal::{RECORD_HEAD_BYTES, WalRecord};
 use crate::replica::ReplicatedChange;
 
 /// Hard limit on a record's size. Generous, because a write may exceed its nominal limit.
@@ -47,11 +48,6 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Continues with the record that begins at `offset`.
-    pub(super) fn seek(&mut self, offset: u64) -> io::Result<()> {
-        self.file.seek(SeekFrom::Start(offset)).map(drop)
-    }
-
     /// The next record and its size in the file. Returns `None` at the end, which includes a record torn by a kill.
     pub(super) fn next_record(&mut self) -> Result<Option<(LoggedRecord, u64)>, LogError> {
         let Some(bytes) = self.verify_next()? else { return Ok(None) };
@@ -60,8 +56,8 @@ impl LogReader {
         Ok(Some((record, bytes)))
     }
 
-    /// Like [`LogReader::next_record`], but only verifies the checksum and returns the size.
-    pub(super) fn verify_next(&mut self) -> Result<Option<u64>, LogError> {
+    /// Reads the next record's body, verifies its checksum and returns the record's size.
+    fn verify_next(&mut self) -> Result<Option<u64>, LogError> {
         let mut head = [0; RECORD_HEAD_BYTES];
         if !self.fill(&mut head)? {
             return Ok(None);

@@ -2,9 +2,9 @@
 //!
 //! A drain saves snapshots. With the write-ahead log enabled, every change is logged before it is acknowledged, and
 //! checkpoints let old logs be removed. Outdated files are rejected, because they could resurrect deleted entries. No
-//! file is removed until something newer has taken its place: `archive` and `loaded` move the others aside, and
-//! `salvage` reads them for an operator. `orphans` finds the files that were left under another node name. Start at
-//! `data_dir::load`.
+//! file is removed until something newer has taken its place: `archive`, `loaded` and `reclaim` move the others
+//! aside, and `salvage` reads them for an operator. `orphans` finds the files that were left under another node name.
+//! `log_health`, `log_budget` and `round_schedule` hold the log's rules, without I/O. Start at `data_dir::load`.
 
 mod alert;
 mod archive;
@@ -17,15 +17,23 @@ mod fallback_files;
 mod files;
 mod freshness;
 mod inspection;
+mod inventory;
 pub(super) mod last_write;
 mod loaded;
+mod log_budget;
+mod log_file;
+mod log_health;
 mod log_reader;
+mod log_sizes;
 mod orphans;
 mod rebooted;
+mod reclaim;
 mod replay;
 mod retained;
 mod ring_at_start;
 mod ring_file;
+mod round;
+mod round_schedule;
 #[cfg(feature = "cli")]
 mod salvage;
 mod snapshot;

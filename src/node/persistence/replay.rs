@@ -10,10 +10,11 @@ use std::time::Duration;
 use super::continuity::{CheckpointStart, Continuity};
 use super::files::{DataFile, FileKind, at, data_files_in, file_prefix};
 use super::freshness::{Freshness, RecoveredState};
+use super::log_file::MAGIC;
 use super::log_reader::{LogError, LogReader, LoggedRecord};
 use super::snapshot::SnapshotReader;
 use super::stamp::{Stamp, WalPosition};
-use super::wal::{MAGIC, WalHeader, WalRecord};
+use super::wal::{WalHeader, WalRecord};
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Apply, Follower, ReplicatedChange};
 use crate::types::{CollectByInsertion, PartitionId, Time};
@@ -272,6 +273,7 @@ impl Replay<'_> {
 
                 let is_first_unresolved = self.header.is_none() || self.recovered.lacks_first_log;
                 self.recovered.lacks_first_log = is_first_unresolved && header.previous_end.is_some();
+                self.recovered.first_log_wall_ms.get_or_insert(header.wall_ms);
                 self.header = Some(header);
             }
             _ if !self.is_of_this_ring() => {}

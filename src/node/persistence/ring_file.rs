@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::alert::PersistenceAlert;
 use super::files::{DataDir, at, if_present};
 use crate::coord::{Meta, Revision};
 use crate::node::base::NodeParts;
@@ -67,19 +66,16 @@ impl RingFile {
         Ok([&MAGIC[..], &xxh3_64(&json).to_le_bytes(), &json].concat())
     }
 
-    /// Replaces the file atomically, and returns whether that succeeded. A failure raises the alert. Blocks.
-    pub(in crate::node) fn write(&self, dir: &DataDir, alert: &PersistenceAlert) -> bool {
+    /// Replaces the file atomically. Blocks.
+    pub(in crate::node) fn write(&self, dir: &DataDir) -> io::Result<()> {
         let path = Self::path(dir);
-        let write = || {
-            let mut file = dir.temp_file()?;
-            file.write_all(&self.encode()?)?;
-            file.as_file().sync_all()?;
-            file.persist(&path)?;
+        let mut file = dir.temp_file()?;
 
-            dir.sync()
-        };
+        file.write_all(&self.encode()?).map_err(at(&path))?;
+        file.as_file().sync_all().map_err(at(&path))?;
+        dir.commit(file, &path)?;
 
-        write().inspect_err(|error| alert.set(&path, error)).is_ok()
+        dir.sync()
     }
 }
 

@@ -187,11 +187,11 @@ pub(super) struct StagedSnapshot {
 impl StagedSnapshot {
     /// Gives the file its name, replacing any older file, and returns its size. The caller must sync the directory.
     pub(super) fn commit(self, dir: &DataDir, kind: FileKind, partition: PartitionId) -> io::Result<u64> {
-        self.commit_as(&dir.numbered_path(kind, partition.get().into()))
+        self.commit_as(dir, &dir.numbered_path(kind, partition.get().into()))
     }
 
-    pub(super) fn commit_as(self, path: &Path) -> io::Result<u64> {
-        self.file.persist(path)?;
+    pub(super) fn commit_as(self, dir: &DataDir, path: &Path) -> io::Result<u64> {
+        dir.commit(self.file, path)?;
         Ok(self.bytes)
     }
 }

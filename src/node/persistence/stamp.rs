@@ -68,7 +68,8 @@ impl Stamp {
         Ok(postcard::from_bytes(body).ok())
     }
 
-    /// Overwrites in place, which works even if the disk is full or no new file can be created.
+    /// Overwrites in place, which works even if no new file can be created. It also works on a full disk, unless the
+    /// file system copies on write, as ZFS and btrfs do.
     pub(super) fn write(&self, file: &File) -> io::Result<()> {
         let mut body = [0; BODY_BYTES];
         postcard::to_slice(self, &mut body).map_err(io::Error::other)?;

@@ -53,8 +53,7 @@ fn replace(dir: &DataDir, record: &[u8]) -> io::Result<()> {
 
     // Otherwise a power failure could leave an empty file in place of the previous record.
     file.as_file().sync_data()?;
-    file.persist(path(dir))?;
-    Ok(())
+    dir.commit(file, &path(dir))
 }
 
 /// Runs `replay` while the service has the saved record, or an empty one. Blocks.

@@ -1,11 +1,11 @@
-//! Write-ahead log (`--snapshot-interval`), from which a killed node recovers its replicas.
+//! Write-ahead log, from which a killed node recovers its replicas.
 //!
-//! Every change to a replica is logged before it is acknowledged. All partitions share one log. Each partition is
-//! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `Wal::log_changes` and
-//! `Wal::flush`.
+//! Every change to a replica is logged before it is acknowledged. All partitions share one log. A round
+//! checkpoints each partition, and then removes the older logs. Start at `Wal::log_changes` and `Wal::flush`.
 //!
 //! Runtime threads only queue records, each with a *ticket*, its number in the queue. The writer (see `wal_writer`)
 //! flushes the queue to the file and *releases* the tickets. An acknowledgement waits for that through `Wal::written`.
+//! While the log is behind (see `log_health`), tickets are not released, which slows the writers down.
 //!
 //! If the log cannot be written or has been removed, it is *paused*: the files stay, but are marked as outdated until a
 //! round of checkpoints has replaced them all.
@@ -14,13 +14,14 @@
 //!
 //! A thread takes the mutexes in this order, and may skip any:
 //!
-//! 1. `checkpoint_round`, for a round of checkpoints or an inspection, and then `inventory`.
+//! 1. `checkpoint_round`, for a round of checkpoints or an inspection.
 //! 2. `syncing`, so that the synced position only advances.
 //! 3. `flushing`, so that records reach the file in the order of the queue.
 //! 4. `stamping`, so that an older stamp cannot overwrite a newer one.
 //! 5. `state`, the only one that runtime threads take. It is never held during I/O.
 //!
-//! The locks of a replica and of the service come after `checkpoint_round` and before `state`.
+//! The locks of a replica and of the service come after `checkpoint_round` and before `state`. The directory's
+//! inventory comes after `flushing`.
 //!
 //! # Format 1
 //!
@@ -33,7 +34,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
@@ -47,15 +48,16 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::alert::PersistenceAlert;
 use super::durability::DurabilityState;
 use super::fallback_files::{self, Fallback, Fallbacks};
-use super::files::{DataDir, FileKind, at, create_private};
-use super::inspection::Inventory;
+use super::files::{DataDir, FileKind, at};
+use super::log_file::{LogFile, MAGIC};
+use super::log_health::{LogHealth, LogInput, LogState};
+use super::log_sizes::{LogSizes, SavedSizes};
 use super::rebooted::RebootedReplicas;
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::RingShape;
 use crate::replica::ReplicatedChange;
 use crate::types::{Epoch, Generation, HostClocks, KeyHash, PartitionCount, PartitionId, Throttle, Version};
 
-pub(super) const MAGIC: [u8; 5] = *b"NRJL\x01";
 /// Length and checksum.
 pub(super) const RECORD_HEAD_BYTES: usize = 12;
 /// Minimum interval between warnings about failed checkpoints.
@@ -159,7 +161,6 @@ pub(in crate::node) struct Wal {
     syncing: Mutex<()>,
     stamping: Mutex<()>,
     pub(super) checkpoint_round: Mutex<()>,
-    pub(super) inventory: Mutex<Inventory>,
     pub(super) warning_throttle: Throttle,
     pub(super) alert: PersistenceAlert,
     /// Empty unless the service is stateful.
@@ -169,12 +170,12 @@ pub(in crate::node) struct Wal {
 /// The mutable state of a [`Wal`].
 #[derive(Debug)]
 pub(super) struct WalState {
-    /// `None` while the log is paused. Logging resumes with the next full checkpoint round.
-    pub(super) file: Option<Arc<File>>,
+    /// `None` while the log is paused. Logging resumes with the next round of checkpoints.
+    pub(super) file: Option<Arc<LogFile>>,
     /// The previous log, until its end has been synced.
-    unsynced_file: Option<Arc<File>>,
+    unsynced_file: Option<Arc<LogFile>>,
     /// Encoded records that have not been written yet, with the log that they belong to.
-    queue: Vec<(Arc<File>, Vec<u8>)>,
+    queue: Vec<(Arc<LogFile>, Vec<u8>)>,
     /// Empty buffers for `queue`.
     spare_buffers: Vec<Vec<u8>>,
     /// Counts the records and pauses. An acknowledgement waits until its ticket is released.
@@ -190,10 +191,11 @@ pub(super) struct WalState {
     has_old_header: bool,
     /// How far the logs were synced, and the lease renewal count.
     stamp: Stamp,
-    /// The files lack writes, because the log was paused.
-    pub(super) is_outdated: bool,
-    /// Partitions recoverable from disk, unless `is_outdated`: a checkpoint or an `Empty` record, plus all later
-    /// changes.
+    /// Changed only by `Wal::report`.
+    pub(super) health: LogHealth,
+    pub(super) sizes: LogSizes,
+    /// Partitions recoverable from disk, unless the files need a repair: a checkpoint or an `Empty` record, plus all
+    /// later changes.
     pub(super) recoverable: BTreeSet<PartitionId>,
     /// Recoverable partitions that have gained entries which were not logged.
     pub(super) outdated_checkpoints: BTreeSet<PartitionId>,
@@ -209,9 +211,10 @@ impl WalState {
         (self.flushed_ticket < self.ticket).then_some(self.flushed_ticket + 1)
     }
 
-    /// How far the logs have been written and synced.
-    pub(super) fn synced(&self) -> Option<WalPosition> {
-        self.stamp.synced
+    /// The size of all logs, including the queued records.
+    pub(super) fn log_bytes(&self) -> u64 {
+        let current_bytes = if self.file.is_some() { self.end.bytes } else { 0 };
+        self.sizes.older_logs_bytes + current_bytes
     }
 
     fn queued_bytes(&self) -> usize {
@@ -242,20 +245,12 @@ pub(super) struct WalStart {
     pub(super) incarnation: Uuid,
     pub(super) stamp: Stamp,
     pub(super) recoverable: BTreeSet<PartitionId>,
+    /// When the oldest log began on the wall clock, if the logs hold any changes.
+    pub(super) changed_since_wall_ms: Option<u64>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Creates an empty log durably. Blocks.
-fn create_log(dir: &DataDir, number: u64) -> io::Result<Arc<File>> {
-    let path = dir.numbered_path(FileKind::Log, number);
-    let mut file = create_private(&path).map_err(at(&path))?;
-    file.write_all(&MAGIC).map_err(at(&path))?;
-    dir.sync()?;
-
-    Ok(Arc::new(file))
 }
 
 /// Appends a record to `buffer`, and returns its size. After an error, the buffer must be discarded.
@@ -277,10 +272,50 @@ impl Wal {
         lock(&self.state)
     }
 
-    /// Whether the files should be rewritten before the interval has passed. After a reboot, entry ages are derived
-    /// from the wall clock, so a clock step invalidates the recorded times. And `last_ring` reads only a log's first
-    /// header.
-    pub(super) fn needs_full_round(&self) -> bool {
+    /// Passes an input to the log's health, and acts on the new state.
+    pub(super) fn report(&self, input: LogInput) {
+        self.report_in(&mut self.state(), input);
+    }
+
+    fn report_in(&self, state: &mut WalState, input: LogInput) {
+        let was_behind = state.health.state() == LogState::Behind;
+        state.health.handle(input);
+
+        if was_behind && state.health.state() != LogState::Behind {
+            self.release(state.flushed_ticket);
+        }
+
+        let alert = state.health.alert();
+        self.alert.set_log_problem(alert.map(|alert| format!("{}: {alert}", self.dir.folder.display())));
+    }
+
+    /// Sets the sizes of the logs above which a round is wanted, and above which acknowledgements wait.
+    pub(super) fn set_limits(&self, round_at_bytes: u64, allowance_bytes: u64) {
+        let mut state = self.state();
+        state.sizes.round_at_bytes = round_at_bytes;
+        state.sizes.allowance_bytes = allowance_bytes;
+
+        let is_behind = state.log_bytes() > allowance_bytes;
+        self.report_in(&mut state, LogInput::Backlog(is_behind));
+    }
+
+    /// Acts on logs that have outgrown a limit.
+    fn check_limits(&self, state: &mut WalState) {
+        let log_bytes = state.log_bytes();
+
+        // Rounds that have failed are retried on their own schedule.
+        if log_bytes > state.sizes.round_at_bytes && !state.health.needs_round() {
+            self.checkpoint_wanted.notify_one();
+        }
+
+        if log_bytes > state.sizes.allowance_bytes {
+            self.report_in(state, LogInput::Backlog(true));
+        }
+    }
+
+    /// Whether the files should be rewritten because of the log's header. After a reboot, entry ages are derived from
+    /// the wall clock, so a clock step invalidates the recorded times. And `last_ring` reads only a log's first header.
+    pub(super) fn has_outdated_header(&self) -> bool {
         let machine = &self.dir.machine;
         let state = self.state();
 
@@ -374,6 +409,8 @@ impl Wal {
 
     /// Queues a record, unless the log is paused.
     fn append(&self, state: &mut WalState, record: &BorrowedRecord<'_>) {
+        state.sizes.has_changed |= !matches!(record, WalRecord::Header(_));
+
         if state.queued_bytes() > QUEUE_BYTES_MAX {
             return self.pause(state, &io::Error::other("the disk does not keep up with the writes"));
         }
@@ -410,7 +447,8 @@ impl Wal {
 
     /// Stops logging. The new ticket delays acknowledgements until `flush` has marked the files as outdated.
     pub(super) fn pause(&self, state: &mut WalState, error: &io::Error) {
-        self.alert.set(&self.dir.folder, error);
+        self.report_in(state, LogInput::Paused(error.to_string()));
+        state.sizes.older_logs_bytes = state.log_bytes();
 
         if state.file.take().is_none() {
             return;
@@ -423,7 +461,6 @@ impl Wal {
 
         state.queue = Vec::new();
         state.unsynced_file = None;
-        state.is_outdated = true;
 
         self.issue_ticket(state);
         self.on_sync.notify_waiters();
@@ -506,25 +543,29 @@ impl Wal {
         start: WalStart,
         alert: PersistenceAlert,
     ) -> io::Result<Self> {
-        let WalStart { log: number, previous_end, incarnation, stamp, recoverable } = start;
+        let WalStart { log: number, previous_end, incarnation, stamp, recoverable, changed_since_wall_ms } = start;
         if let Some(end) = previous_end {
             // A killed process has not synced the end of its log, on which the new header depends.
             let path = dir.numbered_path(FileKind::Log, end.log);
             File::open(&path).and_then(|file| file.sync_data()).map_err(at(&path))?;
         }
 
-        // This also allocates the stamp's space, so that it can be overwritten on a full disk.
+        // This also allocates the stamp's space. See `Stamp::write`.
         dir.set_stamp(stamp)?;
-        let file = create_log(&dir, number)?;
+
         let header = WalHeader::new(shape, incarnation, &*dir.machine);
+        let sizes =
+            LogSizes::read(&dir, changed_since_wall_ms.is_some(), changed_since_wall_ms.unwrap_or(header.wall_ms))?;
+
+        let log = LogFile::create(&dir, number)?;
         let mut record = Vec::new();
         encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }), &mut record)?;
 
-        (&*file).write_all(&record).map_err(at(&dir.folder))?;
-        file.sync_data().map_err(at(&dir.folder))?;
+        log.append(&record).map_err(at(&log.path))?;
+        log.file.sync_data().map_err(at(&log.path))?;
 
         let state = WalState {
-            file: Some(file),
+            file: Some(Arc::new(log)),
             unsynced_file: None,
             queue: Vec::new(),
             spare_buffers: Vec::new(),
@@ -535,7 +576,8 @@ impl Wal {
             header,
             has_old_header: false,
             stamp,
-            is_outdated: false,
+            health: LogHealth::default(),
+            sizes,
             recoverable,
             outdated_checkpoints: BTreeSet::new(),
             checkpointing: None,
@@ -559,7 +601,6 @@ impl Wal {
             syncing: Mutex::default(),
             stamping: Mutex::default(),
             checkpoint_round: Mutex::default(),
-            inventory: Mutex::default(),
             warning_throttle: Throttle::new(WARNING_INTERVAL),
             alert,
             rebooted: RebootedReplicas::default(),
@@ -575,9 +616,9 @@ impl Wal {
         drop(state);
 
         self.taken.store(ticket, Ordering::SeqCst);
-        let write = |(file, bytes): &(Arc<File>, Vec<u8>)| {
+        let write = |(log, bytes): &(Arc<LogFile>, Vec<u8>)| {
             self.alert.check_injected_fault()?;
-            (&**file).write_all(bytes)
+            log.append(bytes)
         };
 
         if let Err(error) = queue.iter().try_for_each(write) {
@@ -596,8 +637,25 @@ impl Wal {
             self.state().spare_buffers.push(buffer);
         }
 
-        self.state().flushed_ticket = ticket;
-        self.release(ticket);
+        let mut state = self.state();
+        state.flushed_ticket = ticket;
+        self.check_limits(&mut state);
+
+        let is_behind = state.health.state() == LogState::Behind;
+        drop(state);
+
+        if !is_behind {
+            self.release(ticket);
+        }
+    }
+
+    /// Whether the log has exactly the length of what this process has appended.
+    pub(super) fn has_written_all_of(&self, log: &LogFile) -> io::Result<bool> {
+        let _flushing = lock(&self.flushing);
+
+        // A write that fails may leave a part of its bytes.
+        let is_paused = self.state().file.is_none();
+        Ok(is_paused || log.has_expected_length()?)
     }
 
     /// Makes all records so far durable. Returns `false` if the log is paused. Writes continue meanwhile.
@@ -608,12 +666,17 @@ impl Wal {
         let current_file = state.file.clone();
         let end = state.end;
         let ticket = state.ticket;
-        let was_outdated = state.is_outdated;
+        let was_outdated = state.health.is_outdated();
+        self.report_in(&mut state, LogInput::SyncBegan);
         drop(state);
 
         self.flush();
 
-        let synced = previous_file.iter().chain(&current_file).try_for_each(|file| file.sync_data());
+        let synced = previous_file.iter().chain(&current_file).try_for_each(|log| log.file.sync_data());
+        if let Some(log) = previous_file {
+            self.seal(&log);
+        }
+
         let mut state = self.state();
         match synced {
             Ok(()) => state.stamp.synced = Some(end),
@@ -626,8 +689,9 @@ impl Wal {
         let is_stamp_saved = self.write_stamp() && self.dir.lock_file().sync_data().is_ok();
 
         let mut state = self.state();
-        state.durability.is_stamp_failing = !is_stamp_saved;
-        if is_stamp_saved && !was_outdated && !state.is_outdated {
+        self.report_in(&mut state, LogInput::SyncEnded { is_stamp_saved });
+
+        if is_stamp_saved && !was_outdated && !state.health.is_outdated() {
             state.durability.durable_ticket = ticket;
         }
         drop(state);
@@ -636,6 +700,15 @@ impl Wal {
         self.on_sync.notify_waiters();
 
         is_logging
+    }
+
+    /// Leaves a log that has been flushed for the last time to the inventory.
+    fn seal(&self, log: &LogFile) {
+        match self.has_written_all_of(log) {
+            Ok(true) => _ = self.dir.inventory().add(&log.path, &log.file),
+            Ok(false) => self.dir.inventory().forget(&log.path),
+            Err(_) => {}
+        }
     }
 
     /// Like `sync`, but does no I/O if all records are durable already.
@@ -651,12 +724,14 @@ impl Wal {
     /// before it writes a checkpoint that refers to the new log.
     pub(super) fn rotate(&self) -> io::Result<u64> {
         self.alert.check_injected_fault()?;
-        self.dir.recreate_if_removed()?;
         let number = self.state().end.log + 1;
-        let file = create_log(&self.dir, number)?;
-        let mut state = self.state();
+        let log = LogFile::create(&self.dir, number)?;
 
-        state.unsynced_file = state.file.replace(file);
+        let mut state = self.state();
+        state.sizes.older_logs_bytes = state.log_bytes();
+        state.sizes.has_changed = false;
+
+        state.unsynced_file = state.file.replace(Arc::new(log));
         let previous_end = state.unsynced_file.is_some().then_some(state.end);
         state.end = WalPosition { log: number, bytes: MAGIC.len() as u64 };
 
@@ -666,6 +741,37 @@ impl Wal {
         self.append_header(&mut state, previous_end);
 
         Ok(number)
+    }
+
+    /// Records that the checkpoints and the current log, which began at `began_wall_ms`, are the only files. Outdated
+    /// files are then valid again. Returns `None` if the log has been paused meanwhile.
+    pub(super) fn complete_round(&self, saved: SavedSizes, began_wall_ms: u64) -> Option<()> {
+        let mut state = self.state();
+        state.file.as_ref()?;
+        state.sizes = LogSizes { older_logs_bytes: 0, saved, began_wall_ms, ..state.sizes };
+
+        let was_outdated = state.health.is_outdated();
+        self.report_in(&mut state, LogInput::RoundCompleted);
+        drop(state);
+
+        // The stamp still marks the files as outdated.
+        (!was_outdated || self.sync()).then_some(())
+    }
+
+    /// Pauses the log, and removes all logs once the stamp durably marks the files as outdated.
+    pub(super) fn remove_outdated_logs(&self) -> io::Result<()> {
+        self.pause(&mut self.state(), &io::ErrorKind::StorageFull.into());
+        if !self.write_stamp() {
+            return Err(io::Error::other("cannot write the lock file"));
+        }
+
+        self.dir.lock_file().sync_data()?;
+        tracing::warn!("removing the incomplete write-ahead logs, to make room for new snapshots");
+
+        self.dir.remove(|file| file.kind == FileKind::Log)?;
+        self.state().sizes.older_logs_bytes = 0;
+
+        Ok(())
     }
 
     /// Records the incarnation's lease renewal count.
@@ -683,7 +789,7 @@ impl Wal {
     pub(super) fn write_stamp(&self) -> bool {
         let _stamping = lock(&self.stamping);
         let state = self.state();
-        let stamp = if state.is_outdated { state.stamp.outdated() } else { state.stamp };
+        let stamp = if state.health.is_outdated() { state.stamp.outdated() } else { state.stamp };
         drop(state);
 
         // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
@@ -707,7 +813,9 @@ impl Wal {
         let shape = RingShape { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::Xxh3 };
         let stamp = Stamp::default();
         let recoverable = BTreeSet::new();
-        let start = WalStart { log: 1, previous_end: None, incarnation: Uuid::nil(), stamp, recoverable };
+        let incarnation = Uuid::nil();
+        let start =
+            WalStart { log: 1, previous_end: None, incarnation, stamp, recoverable, changed_since_wall_ms: None };
 
         Self::open(Arc::new(DataDir::for_test(folder)?), &shape, start, PersistenceAlert::default())
     }
@@ -731,6 +839,33 @@ mod tests {
         assert!(wal.sync_wanted.notified().now_or_never().is_some());
         assert!(wal.sync());
         assert!(synced.now_or_never().is_some());
+
+        Ok(())
+    }
+
+    #[test]
+    fn acknowledgements_wait_while_the_log_is_behind_but_not_for_ever() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let wal = Arc::new(Wal::for_test(folder.path())?);
+
+        let write_beyond_allowance = || {
+            let log_bytes = wal.state().log_bytes();
+            wal.set_limits(u64::MAX, log_bytes);
+
+            let ticket = wal.log_changes(PartitionId::new(0), &[]);
+            wal.flush();
+            assert!(wal.written(ticket).is_some());
+
+            ticket
+        };
+
+        let ticket = write_beyond_allowance();
+        wal.set_limits(u64::MAX, u64::MAX);
+        assert!(wal.written(ticket).is_none());
+
+        let ticket = write_beyond_allowance();
+        (0..20).for_each(|_| wal.report(LogInput::Tick));
+        assert!(wal.written(ticket).is_none() && wal.durability_problem().is_some());
 
         Ok(())
     }

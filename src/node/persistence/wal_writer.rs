@@ -153,11 +153,11 @@ mod tests {
         let ticket = wal.log_changes(PartitionId::new(0), &[]);
         let _ = tokio::time::timeout(WRITE_TIMEOUT - STALL_CHECK_INTERVAL, &mut watch).await;
         assert!(wal.written(ticket).is_some());
-        assert!(!wal.state().is_outdated);
+        assert!(!wal.state().health.is_outdated());
 
         let _ = tokio::time::timeout(4 * STALL_CHECK_INTERVAL, &mut watch).await;
         assert!(wal.written(ticket).is_none());
-        assert!(wal.state().is_outdated);
+        assert!(wal.state().health.is_outdated());
 
         Ok(())
     }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::bucket::{BucketChanges, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::failing_logs;
 use super::node_reports::{collect_memory, mark_shutting_down};
 use super::preview::{below_consistency_without, live_node, stranded_by};
 use super::projection::objection_to_stop;
@@ -65,7 +66,7 @@ async fn start_with_retries(
         if let Some(approved) = &mut approved {
             mark_shutting_down(bus, bucket, &mut view, node).await;
             approve(approved, &mut view, &id)?;
-            check_memory(bucket, bus, &view, &id, options).await?;
+            check_other_nodes(bucket, bus, &view, &id, options).await?;
         }
 
         let approved = approved.map(|ApprovedDrains { revision, nodes }| DrainApproval { revision, nodes });
@@ -114,9 +115,9 @@ pub(super) fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: 
     Ok(())
 }
 
-/// Fails if the other nodes lack the memory for this one's entries, or if that is unknown. The error is a released type
-/// without a field for the figures, which `Admin::safe_to_stop` has.
-async fn check_memory(
+/// Fails if the other nodes lack the memory for this one's entries, if that is unknown, or if too many of their logs
+/// fail. The error is a released type without a field for the reason, which `Admin::safe_to_stop` has.
+async fn check_other_nodes(
     bucket: &RingBucket,
     bus: &dyn Bus,
     view: &BucketView,
@@ -129,7 +130,9 @@ async fn check_memory(
         return Err(AdminError::NoAnswer { node: node.clone(), reason });
     }
 
-    if objection_to_stop(view, &memory.reports, &id.node, options.for_good)?.is_none() {
+    let has_memory = objection_to_stop(view, &memory.reports, &id.node, options.for_good)?.is_none();
+    let has_logs = failing_logs::objection(view, &memory.log_problems, &id.node).is_none();
+    if has_memory && has_logs {
         return Ok(());
     }
 

@@ -355,13 +355,19 @@ impl Admin {
 
     /// Lists the effects of stopping a node that [`Admin::safe_to_stop`] and [`Admin::drain`] allow, although they may
     /// matter to some clients. `not_enough_replicas` means that requests that ask for `quorum` would fail, in a ring
-    /// whose default level is `eventual`.
+    /// whose default level is `eventual`. `log_failing` means that the node cannot write to its data directory, and may
+    /// therefore not start again.
     ///
     /// # Errors
     /// [`AdminError`] if the ring's bucket cannot be read.
     pub async fn stop_warnings(&self, node: &NodeName) -> Result<Vec<Reason>, AdminError> {
         let view = self.bucket.read().await?;
-        safety::quorum_warning(&view, node).map(Vec::from_iter)
+        let collected = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await;
+
+        let mut warnings = Vec::from_iter(safety::quorum_warning(&view, node)?);
+        warnings.extend(super::failing_logs::warning(&collected.log_problems, node));
+
+        Ok(warnings)
     }
 
     /// Waits until the ring has converged: the plan reflects the current configuration, no node is joining or draining,
@@ -460,15 +466,19 @@ impl Admin {
         Ok(super::projection::project(&memory.reports, &preview::planned_rows(view, members)?))
     }
 
-    /// Explains why the other nodes lack the memory for `node`'s entries, if they do.
-    pub(crate) async fn memory_objection(
+    /// Explains why the other nodes cannot take over from `node`, if the reason is their memory or their logs.
+    pub(crate) async fn drain_objection(
         &self,
         node: &NodeName,
         is_for_good: bool,
     ) -> Result<Option<String>, AdminError> {
         let view = self.bucket.read().await?;
-        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await.reports;
+        let collected = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await;
 
-        super::projection::objection_to_stop(&view, &reports, node, is_for_good)
+        if let Some(reason) = super::failing_logs::objection(&view, &collected.log_problems, node) {
+            return Ok(Some(reason.message));
+        }
+
+        super::projection::objection_to_stop(&view, &collected.reports, node, is_for_good)
     }
 }

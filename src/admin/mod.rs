@@ -20,6 +20,7 @@ mod config;
 mod drain;
 mod error;
 mod events;
+mod failing_logs;
 mod forget;
 mod handle;
 mod node_reports;

@@ -9,17 +9,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 
 use super::bucket::{LeaseObservation, RingBucket};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::failing_logs::LogProblems;
 use super::overview::overview;
 use super::projection::MemoryReports;
 use super::types::{NodeOverview, Overview};
 use crate::coord::{MemberState, PlanMember};
 use crate::rpc::status::{CatchUpProgress, LISTED_MAX, SHUTTING_DOWN, StatusAnswer, Suspended, WaitingPartition};
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, MEMORY_QUERY, Message, RequestError};
+use crate::rpc::{Bus, MEMORY_QUERY, Message, RequestError, WithLogProblem};
 use crate::types::{NodeId, NodeName, PartitionId, RingName, SharedSort};
 
 /// Short, because nodes serve the status from memory.
@@ -103,11 +105,12 @@ pub(super) async fn mark_shutting_down(bus: &dyn Bus, bucket: &RingBucket, view:
     }
 }
 
-/// The responses to a query of the live nodes' memory.
+/// The responses to a query of the live nodes' memory, which also name failing logs.
 #[derive(Default)]
 pub(super) struct CollectedMemory {
     /// From the nodes that have a memory limit.
     pub(super) reports: MemoryReports,
+    pub(super) log_problems: LogProblems,
     timed_out: BTreeSet<NodeName>,
 }
 
@@ -127,6 +130,9 @@ pub(super) async fn collect_memory(bus: &dyn Bus, bucket: &RingBucket, view: &Bu
     while let Some((response, PlanMember { id, draining, .. })) = responses.next().await {
         match response {
             Ok(message) => {
+                let log_problem = decode_log_problem(&message.payload);
+                collected.log_problems.extend(log_problem.map(|problem| (id.node.clone(), problem)));
+
                 collected.reports.extend(serde_json::from_slice(&message.payload).ok().map(|report| (id.node, report)));
             }
             Err(RequestError::Timeout(..)) if !draining => _ = collected.timed_out.insert(id.node),
@@ -135,6 +141,10 @@ pub(super) async fn collect_memory(bus: &dyn Bus, bucket: &RingBucket, view: &Bu
     }
 
     collected
+}
+
+fn decode_log_problem(payload: &[u8]) -> Option<String> {
+    serde_json::from_slice::<WithLogProblem<IgnoredAny>>(payload).ok()?.log_problem
 }
 
 /// Asks twice, so that one lost message does not fail a command.

@@ -8,6 +8,7 @@ use futures::StreamExt;
 use super::bucket::{LeaseObservation, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::failing_logs;
 use super::node_reports::{collect_memory, mark_shutting_down};
 use super::overview::{effective_replicas, live_replicas, overview};
 use super::preview::{below_consistency_without, fewer_replicas_without, other_members, stranded_by};
@@ -56,6 +57,7 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
         let objection = objection_to_stop(&view, &memory.reports, node, is_for_good)?;
         reasons.extend(objection.map(|message| Reason { code: "not_enough_memory", message }));
         reasons.extend(consistency_reason(&view, node)?);
+        reasons.extend(failing_logs::objection(&view, &memory.log_problems, node));
 
         if reasons.is_empty()
             && let Some(silent) = memory.missing_node()

@@ -289,7 +289,8 @@ pub struct Preview {
 pub struct Reason {
     /// Machine-readable code: `no_plan`, `unowned`, `orphaned`, `moving`, `draining`, `suspect`, `joining`,
     /// `replanning`, `nobody_else` (no other node can take over), `only_copy` (the node has the only in-sync replica),
-    /// `not_enough_memory` (the other nodes have no room for its entries)
+    /// `not_enough_memory` (the other nodes have no room for its entries), `log_failing` (too few of them can write
+    /// their logs)
     /// or `not_enough_replicas` (too few would remain for the ring's consistency level).
     pub code: &'static str,
     /// Human-readable explanation.

@@ -62,6 +62,7 @@ pub use wire::{drain, envelope, subject};
 pub(crate) use connectivity::{ConnectivityMonitor, NetworkFault, NetworkStatus, Participant, RingPeers};
 pub(crate) use server::relayed_response;
 pub(crate) use wire::link_probe::{LINK_PROBE, ProbeReport};
+pub(crate) use wire::log_report::WithLogProblem;
 pub(crate) use wire::memory_report::{MEMORY_QUERY, MemoryReport};
 pub(crate) use wire::peer_probe;
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};

@@ -160,13 +160,13 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
     }
 }
 
-/// Adds the figures if the drain is rejected for lack of memory.
+/// Adds the reason if the drain is rejected for lack of memory or of working logs.
 async fn start_drain(admin: &Admin, args: &DrainArgs) -> Result<DrainSteps, CliError> {
     let options = DrainOptions { force: args.force, limit: args.limit, for_good: args.for_good };
     let result = admin.drain(&args.node, options).await;
 
     if let Err(AdminError::NobodyElse { .. }) = result
-        && let Ok(Some(objection)) = admin.memory_objection(&args.node, args.for_good).await
+        && let Ok(Some(objection)) = admin.drain_objection(&args.node, args.for_good).await
     {
         return Err(CliError::new(Code::NotSafe, format!("drain not started: {objection}, or use 'drain --force'")));
     }

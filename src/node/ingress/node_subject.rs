@@ -33,7 +33,7 @@ use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_messag
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
     BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, MEMORY_QUERY, Message, REPLICA_READ_PREFIX,
-    ReplicaReadReason, Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
+    ReplicaReadReason, Subscription, WithLogProblem, is_allowed_for_relay, parse_relay_token, relayed_response,
 };
 use crate::service::{Form, Request, json};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, PartitionId, Time, Version};
@@ -442,11 +442,23 @@ impl Ingress {
     async fn handle_status(&self, message: Message) {
         let Some(subject) = message.reply else { return };
 
-        let report = if message.payload == MEMORY_QUERY { self.queries.memory_report() } else { None };
-        let report = report.and_then(|report| json(&report).ok());
-        let Some(payload) = report.or_else(|| Some(self.queries.status()?.answer().encode())) else { return };
+        let payload = match message.payload == MEMORY_QUERY {
+            true => self.encode_memory_response(),
+            false => self.queries.status().map(|status| status.answer().encode()),
+        };
 
+        let Some(payload) = payload else { return };
         self.send(Message { subject, payload, ..Message::default() }).await;
+    }
+
+    /// A service without a memory limit responds with its status.
+    fn encode_memory_response(&self) -> Option<Bytes> {
+        let log_problem = self.replica_manager.log_problem();
+
+        match self.queries.memory_report() {
+            Some(response) => json(&WithLogProblem { response, log_problem }).ok(),
+            None => json(&WithLogProblem { response: self.queries.status()?.answer(), log_problem }).ok(),
+        }
     }
 }
 

@@ -180,7 +180,12 @@ impl ReplicaManager {
     pub(in crate::node) fn is_log_failing(&self) -> bool {
         let is_awaited = self.disk_syncs.as_ref().is_some_and(|syncs| syncs.is_in_use());
 
-        is_awaited && self.wal.as_ref().is_some_and(|wal| wal.durability_problem().is_some())
+        is_awaited && self.log_problem().is_some()
+    }
+
+    /// Why this node's write-ahead log cannot make anything durable.
+    pub(in crate::node) fn log_problem(&self) -> Option<String> {
+        self.wal.as_ref()?.durability_problem()
     }
 
     /// The replica's epoch and the version of its last write. `None` if the replica is incomplete, or if a full sync

@@ -14,7 +14,7 @@
 //! - `peer_probe`: a link probe of real size, which also asks for the node's server.
 //! - `reply_relay`: the subjects for responses to clients that the owner cannot reach.
 //! - `reply_subject`: the reply subjects that get no response.
-//! - `drain`, `status`, `memory_report`: operators' requests, in JSON.
+//! - `drain`, `status`, `memory_report`, `log_report`: operators' requests, in JSON.
 
 pub(super) mod batch;
 mod bus;
@@ -22,6 +22,7 @@ mod call;
 pub mod drain;
 pub mod envelope;
 pub(super) mod link_probe;
+pub(super) mod log_report;
 pub(super) mod memory_report;
 pub(super) mod outgoing_head;
 pub(crate) mod peer_probe;

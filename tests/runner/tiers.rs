@@ -51,6 +51,7 @@ const CHECKS: &[&str] = &[
     "memory::withdrawal::withdrawals_at_any_moment_",
     "processes::admission::",
     "processes::workers::exclusive::",
+    "processes::workers::stateful::disks::",
     "processes::workers::stateful::faults::",
     "processes::workers::stateful::isolation::resources::",
     "processes::workers::stateful::isolation::hanging_",

@@ -58,7 +58,10 @@ ssize_t write(int fd, const void *buffer, size_t count) {
             report("snapshot-begun", 0);
             if (is_active("killed-at-snapshot") && ++snapshots == 2) raise(SIGKILL);
             wait_while("stalled-snapshot");
+            if (is_active("slow-snapshot")) usleep(1000000);
+            if (is_active("failing-snapshot")) return errno = EIO, -1;
         }
+        if (is_active("no-space-for-new-files") && lseek(fd, 0, SEEK_CUR) == 0) return errno = ENOSPC, -1;
         if (is_active("no-space")) return errno = ENOSPC, -1;
     }
     return syscall(SYS_write, fd, buffer, count);

@@ -120,6 +120,15 @@ impl DataDirs {
         serde_json::from_slice(&stdout).unwrap()
     }
 
+    /// Runs a client command, and returns all that it has printed, whatever its exit code.
+    pub async fn output(&self, arguments: &[&str]) -> String {
+        let mut command = tokio::process::Command::new(PROGRAM);
+        command.args(arguments).args(["--nats", &self.cluster.server.url()]);
+
+        let Output { stdout, stderr, .. } = command.kill_on_drop(true).output().await.unwrap();
+        String::from_utf8([stdout, stderr].concat()).unwrap()
+    }
+
     /// Waits until the node has renewed its lease three more times.
     pub async fn assert_renews(&self, node: &str) {
         let client = async_nats::connect(self.cluster.server.url()).await.unwrap();

@@ -3,6 +3,7 @@
 mod fixture;
 mod full_node;
 mod mixed_files;
+mod other_processes;
 mod truncation;
 
 use std::fs::{File, TryLockError};

@@ -94,6 +94,7 @@ async fn a_backup_with_a_checkpoint_that_is_older_than_all_its_logs_is_rejected(
     let checkpoint = dirs.wait_for_file("a", ".base").await;
     let old_content = std::fs::read(&checkpoint).unwrap();
     let old_logs = dirs.files("a", ".log");
+    set_all(&node, KEYS, "second", "eventual").await;
 
     eventually(LIMIT, "later checkpoints replace the logs", || async {
         old_logs.iter().find(|log| log.exists()).map_or(Ok(()), Err)

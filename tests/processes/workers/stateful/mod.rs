@@ -3,6 +3,8 @@
 mod backup;
 mod batches;
 mod contract;
+#[cfg(target_os = "linux")]
+mod disks;
 mod examples;
 mod failed_calls;
 mod failing_handlers;

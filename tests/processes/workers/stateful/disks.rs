@@ -1,0 +1,321 @@
+//! The use of the disk follows the changes, and a disk that is small, full or hanging, or whose directory is replaced,
+//! costs no data.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use futures::future::join_all;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
+use crate::common::eventually::eventually;
+use crate::common::node::NodeProcess;
+use crate::common::preload;
+use crate::common::skip::skip;
+use crate::workers::fixture::{LIMIT, get, shows};
+
+const NODES: [&str; 3] = ["w1", "w2", "w3"];
+const MIB: u64 = 1024 * 1024;
+const KEYS: usize = 100;
+const STATE_BYTES: usize = 200_000;
+/// Three times the data plus 64 MiB.
+const ADVISED_BYTES: u64 = 3 * (KEYS * STATE_BYTES) as u64 + 64 * MIB;
+
+/// A file system of a fixed size, in a mount namespace that lasts until this is dropped.
+struct SmallDisk {
+    holder: Child,
+    path: PathBuf,
+}
+
+impl SmallDisk {
+    fn mount(folder: &Path, bytes: u64) -> Self {
+        let script = format!(r#"mount -t tmpfs -o size={bytes} disk "$0" && echo mounted && exec cat"#);
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "sh", "-c", &script]).arg(folder);
+
+        let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut holder = holder.unwrap_or_else(|_| skip("unshare"));
+
+        let mut line = String::new();
+        BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
+
+        let disk = Self { path: format!("/proc/{}/root{}", holder.id(), folder.display()).into(), holder };
+        if line.is_empty() {
+            skip("user namespaces");
+        }
+
+        disk
+    }
+
+    fn fill(&self) {
+        let mut filler = std::fs::File::create(self.path.join("filler")).unwrap();
+        std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
+    }
+
+    fn free(&self) {
+        std::fs::remove_file(self.path.join("filler")).unwrap();
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = self.holder.kill();
+        let _ = self.holder.wait();
+    }
+}
+
+/// A ring at `quorum` whose nodes have a disk each, with the faults of `disk_faults.c`.
+struct DiskRing {
+    ring: StatefulRing,
+    disks: BTreeMap<&'static str, SmallDisk>,
+    fault_library: PathBuf,
+}
+
+impl DiskRing {
+    async fn start(nodes: &[&'static str], disk_bytes: u64) -> Self {
+        let ring = StatefulRing::new().await;
+        let mount =
+            |name: &&'static str| (*name, SmallDisk::mount(&ring.folder_of(&format!("{name}-disk")), disk_bytes));
+        let disks = nodes.iter().map(mount).collect();
+        let fault_library = preload::build("tests/processes/data_dir/disk_faults.c");
+
+        let mut started = Self { ring, disks, fault_library };
+        started.spawn_all().await;
+        started
+    }
+
+    fn data_dir(&self, name: &str) -> PathBuf {
+        self.disks[name].path.join("data")
+    }
+
+    async fn spawn_all(&mut self) {
+        for name in self.disks.keys() {
+            let replication = format!("--partitions 8 --replicas {} --consistency quorum", self.disks.len());
+            let flags = format!("{PATIENT} {replication} --data-dir {}", self.data_dir(name).display());
+            let mut command = self.ring.command(name, &flags, SCRIPTED);
+
+            command.env("LD_PRELOAD", &self.fault_library).env("DISK_FAULTS", self.ring.folder_of(name));
+            command.env("DISK_FAULTS_DATA", self.ring.folder_of(&format!("{name}-disk")));
+            self.ring.cluster.spawn_command(name, command);
+        }
+
+        self.ring.settled().await;
+    }
+
+    async fn crash_and_restart_all(&mut self) {
+        let nodes = Vec::from_iter(self.disks.keys().map(|name| self.ring.cluster.take(name)));
+        nodes.iter().for_each(|node| node.signal(Signal::KILL));
+        nodes.iter().for_each(NodeProcess::kill9);
+
+        self.spawn_all().await;
+    }
+
+    fn set_fault(&self, name: &str, fault: &str, is_active: bool) {
+        let path = self.ring.folder_of(name).join(fault);
+        if is_active { std::fs::write(path, "").unwrap() } else { std::fs::remove_file(path).unwrap() }
+    }
+
+    /// Gives each key a large state that starts with `tag`, `rounds` times. Calls may only be slowed down.
+    async fn write_large_states(&self, rounds: usize, tag: &str) {
+        const CALLERS: usize = 10;
+
+        let caller = async |first_call: usize| {
+            for call in (first_call..rounds * KEYS).step_by(CALLERS) {
+                // A state that stays the same is not logged.
+                let text = json!({ "state": [tag, call, "FILLER"] }).to_string();
+                let body = json!({ "key": format!("k{}", call % KEYS), "text": text, "filler": STATE_BYTES });
+
+                eventually(LIMIT, "the call is executed", || async {
+                    let answer = self.ring.call("w1", "respond", &body).await;
+                    assert!([200, 429].contains(&answer.status), "{}", answer.text());
+
+                    (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
+                })
+                .await;
+            }
+        };
+
+        join_all((0..CALLERS).map(caller)).await;
+    }
+
+    async fn assert_large_states(&self, tag: &str) {
+        for key in 0..KEYS {
+            assert_eq!(self.ring.state("w1", &format!("k{key}")).await[0], tag, "k{key}");
+        }
+    }
+
+    /// Sends to the key `bob` from every partition, and waits until its count is `expected`.
+    async fn send_from_16_keys(&self, expected: u64) {
+        let send = json!({ "send": [{ "key": "bob", "operation": "add", "body": { "by": 1 } }] });
+        for payer in 0..16 {
+            assert_eq!(self.ring.respond("w1", &format!("payer-{payer}"), &send.to_string()).await.status, 200);
+        }
+
+        eventually(LIMIT, "all sends have arrived", || async {
+            let count = self.ring.state("w1", "bob").await;
+            (count == json!(expected)).then_some(()).ok_or(count)
+        })
+        .await;
+    }
+
+    async fn wait_for_alert(&self, name: &str, alert: &str, is_active: bool) {
+        let line = format!("alert_active{{alert=\"{alert}\"}} {}", u8::from(is_active));
+        shows(self.ring.node(name), "/metrics", &line).await;
+    }
+}
+
+/// The regular files in a directory. Those that vanish meanwhile are left out.
+fn files_in<T>(folder: &Path, read: impl Fn(PathBuf) -> std::io::Result<T>) -> BTreeMap<String, T> {
+    let entries = std::fs::read_dir(folder).unwrap().flatten().filter(|entry| entry.path().is_file());
+    entries.filter_map(|entry| Some((entry.file_name().into_string().unwrap(), read(entry.path()).ok()?))).collect()
+}
+
+/// All bytes that the process has passed to `write` and its like, which leaves out its sockets.
+fn written_bytes(node: &NodeProcess) -> u64 {
+    let counters = std::fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn an_idle_node_writes_less_than_a_megabyte_a_minute() {
+    /// Release 0.7 rewrote all state every 60 s.
+    const OBSERVED: Duration = Duration::from_secs(65);
+
+    let disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    disks.write_large_states(1, "only").await;
+
+    let before = written_bytes(disks.ring.node("w1"));
+    tokio::time::sleep(OBSERVED).await;
+
+    let written = written_bytes(disks.ring.node("w1")) - before;
+    assert!(written < 1_000_000, "{written} bytes");
+}
+
+#[tokio::test]
+async fn a_burst_keeps_the_directory_within_three_times_the_data_plus_64_mib() {
+    let disks = DiskRing::start(&["w1"], 1024 * MIB).await;
+    disks.set_fault("w1", "slow-snapshot", true);
+
+    let mut peak_bytes = 0;
+    let observe = async {
+        loop {
+            let lengths = files_in(&disks.data_dir("w1"), |path| Ok(path.metadata()?.len()));
+            peak_bytes = lengths.values().sum::<u64>().max(peak_bytes);
+
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+
+    tokio::select! {
+        () = disks.write_large_states(12, "burst") => {}
+        () = observe => {}
+    }
+
+    assert!((ADVISED_BYTES / 3..=ADVISED_BYTES).contains(&peak_bytes), "{peak_bytes} of {ADVISED_BYTES} bytes");
+}
+
+#[tokio::test]
+async fn a_burst_on_disks_of_the_advised_size_stops_no_send_and_loses_no_call() {
+    let mut disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    disks.write_large_states(7, "burst").await;
+    disks.write_large_states(1, "last").await;
+    disks.send_from_16_keys(16).await;
+
+    for name in NODES {
+        assert!(!disks.ring.node(name).log().contains("persistence is paused"), "{}", disks.ring.node(name).log());
+    }
+
+    disks.crash_and_restart_all().await;
+    disks.assert_large_states("last").await;
+}
+
+#[tokio::test]
+async fn a_node_whose_syncs_hang_leaves_the_sets_and_returns_when_they_work() {
+    let disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    disks.set_fault("w3", "stalled-file-sync", true);
+    disks.send_from_16_keys(16).await;
+
+    eventually(LIMIT, "w3 is in no set", || async {
+        let overview = get(disks.ring.node("w1"), "/v1/overview").await.json();
+        let mut sets = overview["partitions"].as_array().unwrap().iter().map(|partition| &partition["in_sync"]);
+
+        sets.all(|set: &Value| !set.to_string().contains("w3")).then_some(()).ok_or_else(|| overview.to_string())
+    })
+    .await;
+
+    disks.ring.billing.wait_for_line("alerts", "it does not complete a sync of its log").await;
+
+    disks.set_fault("w3", "stalled-file-sync", false);
+    disks.ring.settled().await;
+    disks.send_from_16_keys(32).await;
+}
+
+#[tokio::test]
+async fn no_other_node_may_be_stopped_while_a_disk_is_full() {
+    let disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    disks.disks["w3"].fill();
+    disks.write_large_states(1, "first").await;
+    disks.wait_for_alert("w3", "keep-failing", true).await;
+
+    for command in ["safe-to-stop w1", "drain w1"] {
+        let output = disks.ring.billing.run(command, 11).await;
+        assert!(output.contains("'w3' cannot, because its write-ahead log was paused"), "{output}");
+    }
+
+    disks.ring.billing.wait_for_line("safe-to-stop w3", "'w3' may not start again").await;
+
+    disks.disks["w3"].free();
+    disks.ring.billing.wait_for_line("safe-to-stop w1", "w1 can be stopped").await;
+}
+
+#[tokio::test]
+async fn logs_that_leave_no_room_for_snapshots_are_replaced_once_they_are_incomplete() {
+    let mut disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    disks.write_large_states(1, "first").await;
+
+    // Without snapshots, the log outgrows its allowance and then fills the disk.
+    disks.set_fault("w1", "failing-snapshot", true);
+    disks.write_large_states(6, "burst").await;
+    disks.ring.node("w1").wait_log("persistence is paused", LIMIT).await;
+    disks.write_large_states(1, "last").await;
+
+    disks.set_fault("w1", "failing-snapshot", false);
+    disks.wait_for_alert("w1", "keep-failing", false).await;
+    disks.send_from_16_keys(16).await;
+
+    disks.crash_and_restart_all().await;
+    disks.assert_large_states("last").await;
+}
+
+#[tokio::test]
+async fn a_backup_that_is_moved_into_the_place_of_the_directory_is_moved_aside_whole() {
+    let mut disks = DiskRing::start(&["w1"], 1024 * MIB).await;
+    let data_dir = disks.data_dir("w1");
+    let backup = data_dir.with_extension("backup");
+    disks.write_large_states(2, "old").await;
+
+    let node = disks.ring.node("w1");
+    node.sigstop();
+    assert!(Command::new("cp").arg("-Rp").args([&data_dir, &backup]).status().unwrap().success());
+    node.sigcont();
+
+    let mut saved = files_in(&backup, std::fs::read);
+    saved.retain(|name, _| !name.contains(".unfinished-"));
+    disks.write_large_states(1, "new").await;
+
+    std::fs::rename(&data_dir, data_dir.with_extension("replaced")).unwrap();
+    std::fs::rename(&backup, &data_dir).unwrap();
+    disks.wait_for_alert("w1", "unused-files", true).await;
+    disks.send_from_16_keys(16).await;
+
+    let moved = files_in(&data_dir.join("billing.w1.unused-1"), std::fs::read);
+    assert_eq!(Vec::from_iter(moved.keys()), Vec::from_iter(saved.keys()));
+    assert!(moved == saved, "a file of the backup has changed");
+
+    disks.crash_and_restart_all().await;
+    disks.assert_large_states("new").await;
+}

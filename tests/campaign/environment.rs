@@ -21,6 +21,7 @@ use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, MBIT, Proxy};
 use crate::disks::Disks;
 use crate::exhaustion;
+use crate::failing_disks;
 use crate::faulty_node::{self, Hooks};
 use crate::history::{Clock, Moment, nanos};
 use crate::rings::{Rings, SETTLE_LIMIT, is_writer};
@@ -237,6 +238,12 @@ impl Environment {
             Act::Spoil(name, damage) => {
                 self.wait_stopped(name).await;
                 return Some(self.disks.spoil(name, *damage));
+            }
+            Act::FailDisk(name, fault) => {
+                failing_disks::set(self.cluster.node(name), &self.disks.of(name), *fault, true)
+            }
+            Act::RepairDisk(name, fault) => {
+                failing_disks::set(self.cluster.node(name), &self.disks.of(name), *fault, false);
             }
             Act::Start(name) => {
                 self.wait_stopped(name).await;
@@ -516,6 +523,27 @@ impl Environment {
         }
 
         None
+    }
+
+    /// Waits until no node reports a failing log. A timeout is recorded as a violation.
+    pub async fn wait_for_working_logs(&mut self) {
+        const IS_WORKING: &str = r#"alert_active{alert="keep-failing"} 0"#;
+
+        let began = Instant::now();
+        let limit = self.rings.settle_limit();
+        let endpoints = self.endpoints.read().unwrap().clone();
+
+        for (name, base) in endpoints {
+            let url = format!("{base}/metrics");
+
+            while !Http::new().get(&url).await.is_ok_and(|metrics| metrics.text().contains(IS_WORKING)) {
+                if began.elapsed() > limit {
+                    return self.wrong.push(format!("the log of {name} still fails {limit:?} after all was healed"));
+                }
+
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        }
     }
 
     /// Writes keys at `quorum` through every node but the `excused` ones, and describes the first failure.

@@ -23,6 +23,7 @@ mod clients;
 mod disks;
 mod environment;
 mod exhaustion;
+mod failing_disks;
 mod faulty_node;
 mod history;
 mod large_values;

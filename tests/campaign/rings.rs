@@ -8,6 +8,7 @@ use crate::clients::{CACHE_RING, WRITERS_RING};
 use crate::common::cli::selected_program;
 use crate::common::sink::program;
 use crate::exhaustion;
+use crate::failing_disks;
 use crate::schedule::LEASE;
 use crate::servers::PASSWORD;
 use crate::stateful;
@@ -76,7 +77,7 @@ fn cache_node(nats: &str, data_dir: &Path) -> Command {
 }
 
 fn sidecar(nats: &str, data_dir: &Path, worker: &str, sync: bool) -> Command {
-    let mut command = Command::new(selected_program());
+    let mut command = failing_disks::command(&selected_program(), data_dir);
     command.args(["sidecar", "--state", "--nats", nats, "--platform", stateful::RING, "--worker", worker]);
     command.args(["--http", "127.0.0.1:0", "--partitions", &stateful::PARTITIONS.to_string()]);
     command.args(["--consistency", "quorum", "--memory", "128MiB", "--snapshot-interval", "10s"]);

@@ -14,7 +14,7 @@
 //! A client waits half a second after a failure, so it completes at most one operation per second during downtime,
 //! against 10 to 16 otherwise. In a round consisting only of elections, 1 operation in 10 would fail.
 //!
-//! The stateful workload has a deck of its own and no stresses. Every third of its steps is one of the [`outages`].
+//! The stateful workload has a deck of its own and no stresses. Half of its steps are [`outages`].
 
 pub mod outages;
 
@@ -24,7 +24,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use outages::{Act, Outage};
+use outages::{Act, DiskFault, Outage};
 
 /// Lease duration of all nodes.
 pub const LEASE: Duration = Duration::from_secs(2);
@@ -99,7 +99,7 @@ impl Kind {
         matches!(self, Self::SlowThenLost | Self::LongStall | Self::Saturation | Self::Outage(_)) || self.is_partial()
     }
 
-    /// Whether a node's files are lost or spoiled.
+    /// Whether a node's files are lost, spoiled or left incomplete.
     pub fn costs_a_disk(self) -> bool {
         matches!(self, Self::KillNodeForGood | Self::SlowThenLost | Self::Outage(_))
     }
@@ -177,6 +177,8 @@ const STATEFUL: &[Kind] = &[
     Kind::OneRouteSilent,
     Kind::HostVanishes,
 ];
+
+const DISK_FAULTS: &[DiskFault] = &[DiskFault::Full, DiskFault::Slow, DiskFault::Stalled];
 
 /// The direction in which a link is disrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -305,12 +307,14 @@ pub fn stateful_steps(seed: u64, count: usize) -> Vec<Step> {
     let nodes = first_stateful_nodes(seed);
     let mut maker = Maker { rng, topology: Topology::Cluster, named: nodes.len(), nodes, writers: Vec::new() };
     let mut faults = Deck::of(STATEFUL);
+    let mut disk_faults = Deck::of(DISK_FAULTS);
 
     let step = |number: usize| {
         let kind = match number {
             0 if maker.rng.random_bool(0.5) => Kind::Outage(Outage::LastNodeLosesDisk),
             0 => Kind::Outage(Outage::OldDiskReturnsFirst),
             _ if number.is_multiple_of(3) => Kind::Outage(Outage::Random),
+            _ if number % 4 == 1 => Kind::Outage(Outage::FailingDisk(disk_faults.deal(&mut maker.rng))),
             _ => faults.deal(&mut maker.rng),
         };
 
@@ -513,9 +517,14 @@ fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
 #[test]
 fn stateful_schedules_begin_with_an_outage_and_cover_every_fault_kind() {
     for seed in 0..20 {
-        let steps = stateful_steps(seed, 2 * STATEFUL.len());
+        let steps = stateful_steps(seed, 3 * STATEFUL.len());
         assert!(matches!(steps[0].fault.kind, Kind::Outage(Outage::LastNodeLosesDisk | Outage::OldDiskReturnsFirst)));
         assert!(STATEFUL.iter().all(|kind| steps.iter().any(|step| step.fault.kind == *kind)));
+
+        for fault in DISK_FAULTS {
+            assert!(steps.iter().any(|step| step.fault.kind == Kind::Outage(Outage::FailingDisk(*fault))));
+        }
+
         assert!(steps.iter().all(|step| !step.fault.kind.costs_a_disk() || step.planned.is_none()));
     }
 }

@@ -1,4 +1,5 @@
-//! Generates outages: several or all nodes stop and return in any order, and one of them finds its files spoiled.
+//! Generates outages: several or all nodes stop and return in any order, and one of them finds its files spoiled. Or
+//! one node's disk fails while it runs.
 
 use std::time::Duration;
 
@@ -19,6 +20,18 @@ pub enum Outage {
     /// All nodes crash. One gets back a copy of its files that is under a second old, and starts long before the rest.
     OldDiskReturnsFirst,
     Random,
+    /// The disk of a running node fails for a while. Every second time, all nodes crash or drain meanwhile.
+    FailingDisk(DiskFault),
+}
+
+/// What happens to a running node's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskFault {
+    Full,
+    /// Each sync takes up to 1.5 s.
+    Slow,
+    /// Syncs hang, while writes return.
+    Stalled,
 }
 
 /// What happens to a stopped node's files.
@@ -52,6 +65,8 @@ pub enum Act {
     /// Begins a drain. The next act on the same node waits for its end.
     Drain(String),
     Spoil(String, Damage),
+    FailDisk(String, DiskFault),
+    RepairDisk(String, DiskFault),
     Start(String),
     Wait(Duration),
 }
@@ -67,6 +82,7 @@ impl Outage {
             Self::LastNodeLosesDisk => last_node_loses_disk(&bad, &others, rng),
             Self::OldDiskReturnsFirst => old_disk_returns_first(&bad, &others, rng),
             Self::Random => random(&bad, &others, rng),
+            Self::FailingDisk(fault) => failing_disk(&bad, &others, fault, rng),
         }
     }
 }
@@ -87,6 +103,23 @@ fn old_disk_returns_first(bad: &str, others: &[String], rng: &mut StdRng) -> Vec
     acts.extend(others.iter().cloned().map(Act::Kill));
     acts.extend([Act::Spoil(bad.to_owned(), Damage::RolledBack), Act::Start(bad.to_owned()), Act::Wait(LEASE * 9)]);
     acts.extend(others.iter().cloned().map(Act::Start));
+    acts
+}
+
+fn failing_disk(bad: &str, others: &[String], fault: DiskFault, rng: &mut StdRng) -> Vec<Act> {
+    // Before, while and after the node leaves the in-sync sets.
+    let lasts_max_ms = *[3000, 12_000, 25_000].choose(rng).unwrap();
+    let lasts = Duration::from_millis(rng.random_range(lasts_max_ms / 3..lasts_max_ms));
+    let mut acts = vec![Act::FailDisk(bad.to_owned(), fault), Act::Wait(lasts)];
+
+    let mut stopped = if rng.random_bool(0.5) { [others, &[bad.to_owned()]].concat() } else { Vec::new() };
+    stopped.shuffle(rng);
+    acts.extend(stopped.iter().flat_map(|node| [stop(node, rng), pause(rng)]));
+
+    acts.push(Act::RepairDisk(bad.to_owned(), fault));
+
+    stopped.shuffle(rng);
+    acts.extend(stopped.into_iter().flat_map(|node| [Act::Start(node), pause(rng)]));
     acts
 }
 
@@ -180,6 +213,7 @@ fn an_outage_spoils_one_stopped_node_and_ends_with_all_nodes_running() {
                     Act::Kill(node) | Act::Drain(node) => stopped.insert(node),
                     Act::Spoil(node, Damage::RolledBack) => stopped.contains(node) && copied == Some(node),
                     Act::Spoil(node, _) => stopped.contains(node),
+                    Act::FailDisk(..) | Act::RepairDisk(..) => false,
                     Act::Start(node) => stopped.remove(node),
                     Act::Wait(_) => true,
                 };
@@ -190,4 +224,20 @@ fn an_outage_spoils_one_stopped_node_and_ends_with_all_nodes_running() {
             assert_eq!(script.iter().filter(|act| matches!(act, Act::Spoil(..))).count(), 1, "{script:?}");
         }
     }
+}
+
+#[test]
+fn a_failing_disk_is_repaired_before_any_node_returns() {
+    use rand::SeedableRng;
+
+    let nodes = ["a", "b", "c"].map(str::to_owned);
+    let counts = (0..100).map(|seed| {
+        let script = Outage::FailingDisk(DiskFault::Full).script(&nodes, &mut StdRng::seed_from_u64(seed));
+        let repair = script.iter().position(|act| matches!(act, Act::RepairDisk(..))).unwrap();
+        let stops = script[..repair].iter().filter(|act| matches!(act, Act::Kill(_) | Act::Drain(_))).count();
+
+        (stops, script[repair..].iter().filter(|act| matches!(act, Act::Start(_))).count())
+    });
+
+    assert_eq!(std::collections::BTreeSet::from_iter(counts), [(0, 0), (3, 3)].into());
 }

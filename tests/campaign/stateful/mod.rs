@@ -60,7 +60,7 @@ fn key_index(name: &str) -> usize {
 pub struct Options {
     /// Whether the sidecars have `--sync`.
     pub sync: bool,
-    /// If false, the nodes return from an outage with their files intact.
+    /// If false, no disk fails, and the nodes return from an outage with their files intact.
     pub spoils_disks: bool,
 }
 
@@ -88,7 +88,9 @@ pub async fn run(round: Round, options: Options) -> Outcome {
     let mut figures = Figures::new(round.topology, running.clock.now());
 
     for mut step in stateful_steps(round.seed, STEPS_MAX) {
-        step.fault.script.retain(|act| options.spoils_disks || !matches!(act, Act::Spoil(..)));
+        step.fault.script.retain(|act| {
+            options.spoils_disks || !matches!(act, Act::Spoil(..) | Act::FailDisk(..) | Act::RepairDisk(..))
+        });
 
         let settled_after = running.step(&round, &step, &now).await;
         figures.count(&step, settled_after);
@@ -166,6 +168,7 @@ impl Running {
     async fn wait_whole(&mut self) {
         if !self.has_failed() {
             wait_at_rest(&mut self.environment, &self.observer).await;
+            self.environment.wait_for_working_logs().await;
         }
     }
 

@@ -18,6 +18,7 @@ from urllib.request import urlopen
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
 from pages import report
 from restate import start_restate
+from state_disk import disk
 from watchers import connect, encode_call, open_watch, read_event, read_reply, watching
 from workers import MICROS, ROUNDS, compare, create_stream, production_flags, require_quorum, wait_for_ring
 
@@ -512,7 +513,9 @@ def release() -> None:
             compare(f"Calls to a Rust handler, {keys} keys", our_ring.rate, "BASELINE", their_ring.rate)
 
 
-PARTS = {part.__name__: part for part in (restate, sidecars, library, scale, sends, isolation, jobs, watches, memory)}
+PARTS = {
+    part.__name__: part for part in (restate, sidecars, library, scale, sends, isolation, jobs, watches, memory, disk)
+}
 if BASELINE:
     PARTS["release"] = release
 

@@ -224,7 +224,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A partition's state is near its quota"
+          summary: "A partition's state is near its quota, or the quota rejects turns"
           description: "Raise --state-quota on all nodes, or --memory if that is not set"
       - alert: NatsRingStateStalled
         expr: "nats_ring_alert_active{alert=\"state-stalled\"} == 1"

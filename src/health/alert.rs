@@ -94,7 +94,7 @@ alert_kinds! {
         ConsumerLag = "consumer-lag",
         /// A key, a partition or a node makes no progress in a consumed stream.
         ConsumerStalled = "consumer-stalled",
-        /// The state that stateful workers keep in a partition is near its quota.
+        /// The state that stateful workers keep in a partition is near its quota, or the quota rejects turns.
         StateQuota = "state-quota",
         /// Timers, sends or jobs of stateful workers keep failing or waiting, or their messages cannot be published.
         StateStalled = "state-stalled",

@@ -62,7 +62,7 @@ pub struct Vitals {
     pub consumer: Option<ConsumerReport>,
     /// Why the service cannot execute requests, although it still keeps its replicas.
     pub(crate) unable_to_serve: Option<String>,
-    /// Describes the partition that is closest to its quota of state, if it is nearly full.
+    /// Describes the partition that is closest to its quota of state, if it is nearly full, or a recent rejection.
     pub(crate) quota_pressure: Option<String>,
     /// Why timers or outgoing messages of stateful workers are overdue.
     pub(crate) state_stall: Option<String>,

@@ -28,7 +28,7 @@ use crate::connect::StreamClient;
 use crate::consumer::{ConsumerError, NodeAccess, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
 use crate::rpc::subject;
-use crate::types::{Clock, PartitionCount, RandomSource, RingName, run_catching_panic};
+use crate::types::{Clock, NodeName, PartitionCount, RandomSource, RingName, run_catching_panic};
 
 const DEFAULT_MEMORY_BYTES: u64 = 1024 * 1024 * 1024;
 const QUOTA_MIN_BYTES: u64 = 4096;
@@ -86,6 +86,7 @@ impl Default for StateSettings {
 /// The properties of the node that the service needs before the node starts.
 pub(super) struct NodeFacts {
     pub(super) ring: RingName,
+    pub(super) name: NodeName,
     pub(super) partitions: PartitionCount,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) rng: RandomSource,
@@ -347,6 +348,7 @@ impl StateSettings {
 
         let facts = NodeFacts {
             ring: node.ring_name().clone(),
+            name: node.node_name().clone(),
             partitions: node.partition_count(),
             clock: node.shared_clock(),
             rng: RandomSource::real(),
@@ -392,6 +394,7 @@ impl StateSettings {
 
         Ok(Arc::new(StateService {
             executor,
+            node: node.name,
             own_quota_bytes: quota_bytes,
             forward_headers: self.forward_headers.clone(),
             settings_label: self.settings_label.clone(),

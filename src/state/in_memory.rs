@@ -62,6 +62,7 @@ pub(super) async fn start_consuming(
 fn facts_of(test_ring: &TestRing, node: &TestNode) -> NodeFacts {
     NodeFacts {
         ring: test_ring.ring_name().clone(),
+        name: node.name.clone(),
         partitions: test_ring.partition_count(),
         clock: test_ring.clock_of(node),
         rng: test_ring.fork_rng(),

@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use super::backup::{export, import};
 use super::data::due::DueKind;
 use super::data::ids::PORTABLE_IDS;
+use super::data::quota::{Quota, QuotaSetting};
 use super::messages::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::operator::queries;
 use super::partition::durability::{CommitRule, commit_wait, sync_problem};
@@ -32,7 +33,7 @@ use crate::service::{
     PlainHeaders, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version};
+use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version, describe_bytes};
 
 /// The kind of a stateful ring, which no other service may join.
 pub(crate) const STATE_KIND: &str = "state";
@@ -62,6 +63,7 @@ pub(crate) fn storage_of(labels: &[String], has_write_ahead_log: bool) -> Option
 
 pub(crate) struct StateService {
     pub(super) executor: TurnExecutor,
+    pub(super) node: NodeName,
     /// This node's setting. The quota in force is the smallest of all members.
     pub(super) own_quota_bytes: u64,
     /// The names of the callers' headers that reach the handler.
@@ -341,10 +343,27 @@ impl MembershipHooks for StateService {
         labels
     }
 
-    /// Any member may come to hold any partition, so the smallest quota applies.
     fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
-        let quotas = labels.keys().filter_map(|label| label.strip_prefix(QUOTA_LABEL)?.parse().ok());
-        self.executor.store.account.set_quota_bytes(quotas.fold(self.own_quota_bytes, u64::min));
+        let account = &self.executor.store.account;
+        let own = QuotaSetting { node: &self.node, bytes: self.own_quota_bytes };
+        let peers = labels.iter().filter_map(|(label, node)| {
+            Some(QuotaSetting { node, bytes: label.strip_prefix(QUOTA_LABEL)?.parse().ok()? })
+        });
+
+        let quota = Quota::smallest(own, peers.clone());
+
+        if quota.set_by.as_ref() == Some(&self.node) && quota != account.quota() {
+            let largest_bytes = peers.map(|peer| peer.bytes).max().unwrap_or_default();
+
+            tracing::warn!(
+                "this node lowers the state quota of the whole ring from {} to {} per partition; give all nodes the \
+                 same --memory and --state-quota",
+                describe_bytes(largest_bytes),
+                describe_bytes(quota.bytes)
+            );
+        }
+
+        account.set_quota(quota);
     }
 
     fn exclusive_kind(&self) -> Option<&'static str> {
@@ -384,6 +403,7 @@ mod tests {
         let handler = TypedHandler::new(Idle);
         let facts = NodeFacts {
             ring: RingName::new("ring").unwrap(),
+            name: NodeName::new("node").unwrap(),
             partitions: PartitionCount::DEFAULT,
             clock: clock.clone(),
             rng: RandomSource::seeded(1),

@@ -193,7 +193,7 @@ fn partition_count(count: u16) -> PartitionCount {
 /// ```
 #[derive(Debug, Clone)]
 pub struct TestNode {
-    pub(super) name: NodeName,
+    pub(crate) name: NodeName,
     pub(super) zone: Option<String>,
     pub(super) weight: u32,
     pub(super) clock_rate: f64,

@@ -398,6 +398,10 @@ impl NodeBuilder {
         &self.ring
     }
 
+    pub(crate) fn node_name(&self) -> &NodeName {
+        &self.node
+    }
+
     pub(crate) fn execution_timeout(&self) -> Duration {
         self.limits.execution
     }

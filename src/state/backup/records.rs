@@ -198,11 +198,13 @@ fn explain_failure(executor: &TurnExecutor, grant: &Grant, record_bytes: usize, 
 }
 
 fn no_room(executor: &TurnExecutor, grant: &Grant, used_bytes: u64) -> ServiceError {
+    let quota = executor.store.account.quota();
+    let nodes = quota.set_by.map_or("all nodes".to_owned(), |node| format!("node '{node}', which has the smallest"));
+
     let message = format!(
         "the record does not fit in partition {}, which uses {used_bytes} of its quota of {} bytes; raise \
-         --state-quota on all nodes, or --memory if that is not set, and repeat the import",
-        grant.partition,
-        executor.store.quota_bytes()
+         --state-quota on {nodes}, or --memory if that is not set, and repeat the import",
+        grant.partition, quota.bytes
     );
 
     ServiceError::new(ErrorCode::TooLarge, message)

@@ -6,7 +6,8 @@ use super::backlogs::Backlogs;
 use super::ids::TimerIdentity;
 use super::job::{JOBS_PER_KEY_MAX, JobRow, JobStatus, KeyJob};
 use super::job_table::JobTable;
-use super::partition::{PartitionState, message_bytes};
+use super::partition::{PartitionState, QuotaUsage, message_bytes};
+use super::quota::Quota;
 use super::replies::record_bytes;
 use super::rows::{MarkRow, MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
 use super::send_limits::SendDemand;
@@ -192,48 +193,30 @@ impl PlannedChange {
         needed_bytes.saturating_sub(quota_bytes.saturating_add(allowance + self.jobs.later_result_bytes))
     }
 
-    /// Fails with `overloaded` if the change would grow the partition beyond its quota.
-    pub(in crate::state) fn check_quota(
-        &self,
-        id: PartitionId,
-        partition: &PartitionState,
-        quota_bytes: u64,
-    ) -> Result<(), ServiceError> {
-        if self.excess_bytes(partition, quota_bytes) == 0 {
-            return Ok(());
-        }
-
-        let usage = partition.usage();
-        let fits_alone = usage.total_bytes() + self.growth_bytes() <= quota_bytes;
+    /// Says why a change has `excess_bytes`, and what to do.
+    pub(in crate::state) fn describe_excess(&self, id: PartitionId, usage: QuotaUsage, quota: &Quota) -> String {
+        let fits_alone = usage.total_bytes() + self.growth_bytes() <= quota.bytes;
 
         if fits_alone && self.jobs.kept_bytes > self.unpublished_bytes {
-            let message = format!(
-                "the key has {} bytes of jobs, which is more than partition {id} has free; let those finish, or raise \
-                 the state quota on all nodes",
-                self.jobs.kept_bytes
-            );
-
-            return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
+            format!(
+                "the key has {} bytes of jobs, which is more than partition {id} has free; {}",
+                self.jobs.kept_bytes,
+                quota.advise("let those jobs finish")
+            )
+        } else if fits_alone && self.unpublished_bytes > 0 {
+            format!(
+                "the key has {} bytes of unpublished messages, which is more than partition {id} has free; {}",
+                self.unpublished_bytes,
+                quota.advise("let a stream store the unpublished messages")
+            )
+        } else {
+            format!(
+                "partition {id} has no room for {} more bytes, because it uses {}; {}",
+                self.growth_bytes(),
+                usage.describe(quota.bytes),
+                usage.remedy(quota)
+            )
         }
-
-        if fits_alone && self.unpublished_bytes > 0 {
-            let message = format!(
-                "the key has {} bytes of unpublished messages, which is more than partition {id} has free; let a \
-                 stream store the unpublished messages, or raise the state quota on all nodes",
-                self.unpublished_bytes
-            );
-
-            return Err(ServiceError::not_executed(ErrorCode::Overloaded, message));
-        }
-
-        let message = format!(
-            "partition {id} has no room for {} more bytes, because it uses {}; {}",
-            self.growth_bytes(),
-            usage.describe(quota_bytes),
-            usage.remedy()
-        );
-
-        Err(ServiceError::not_executed(ErrorCode::Overloaded, message))
     }
 }
 

@@ -3,8 +3,9 @@
 //! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, their `timers`, its `replies`,
 //! its `sends`, and the `job_table` that has each `job`. `due` orders the keys whose timer, send or job result is next.
 //! `send_limits` may cause the `holdup` of a turn, given the `backlogs` of the whole ring.
-//! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition. `stream` records
-//! which messages of a consumed stream have taken effect, here or in the ring from which the state was `imported`.
+//! `change` turns the effects of a turn into rows and checks them against the `quota`. `snapshot` has the rows of a
+//! whole partition. `stream` records which messages of a consumed stream have taken effect, here or in the ring from
+//! which the state was `imported`.
 //! `frozen` is a partition that is being exported. `attempts` counts the runs of calls, and `ids` names turns.
 
 pub(super) mod attempts;
@@ -18,6 +19,7 @@ pub(super) mod imported;
 pub(super) mod job;
 pub(super) mod job_table;
 pub(super) mod partition;
+pub(super) mod quota;
 pub(super) mod replies;
 pub(super) mod rows;
 pub(super) mod send_limits;

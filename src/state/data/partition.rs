@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::due::{DueIndex, DueKind};
 use super::job_table::JobTable;
+use super::quota::Quota;
 use super::replies::Replies;
 use super::rows::{MessageId, PendingMessage, Row, TimerRow};
 use super::sends::SendQueues;
@@ -74,16 +75,18 @@ impl QuotaUsage {
     }
 
     /// How to make room, given the largest part.
-    pub(in crate::state) fn remedy(&self) -> &'static str {
-        if self.job_bytes > self.key_bytes.max(self.reply_bytes).max(self.message_bytes) {
-            "let the jobs and their results finish, or raise the state quota on all nodes"
+    pub(in crate::state) fn remedy(&self, quota: &Quota) -> String {
+        let alternative = if self.job_bytes > self.key_bytes.max(self.reply_bytes).max(self.message_bytes) {
+            "let the jobs and their results finish"
         } else if self.key_bytes >= self.reply_bytes.max(self.message_bytes) {
-            "delete state, or raise the state quota on all nodes"
+            "delete state"
         } else if self.reply_bytes >= self.message_bytes {
-            "raise the state quota on all nodes, or wait until the recorded replies expire"
+            "wait until the recorded replies expire"
         } else {
-            "let a stream store the unpublished messages, or raise the state quota on all nodes"
-        }
+            "let a stream store the unpublished messages"
+        };
+
+        quota.advise(alternative)
     }
 
     pub(in crate::state) fn describe(&self, quota_bytes: u64) -> String {

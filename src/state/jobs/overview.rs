@@ -11,6 +11,7 @@ use crate::state::api::handler::JobLimits;
 use crate::state::data::due::{Stall, StallRank};
 use crate::state::data::job_table::{JobPhase, StoredJob};
 use crate::state::data::partition::{PartitionState, QuotaUsage};
+use crate::state::data::quota::Quota;
 use crate::state::data::rows::age_ms;
 use crate::state::partition::durability::{self, CommitRule};
 use crate::state::partition::held::HeldPartition;
@@ -28,7 +29,7 @@ pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
 }
 
 /// Why the partition starts no attempts at present.
-pub(super) fn find_obstacle(held: &HeldPartition, quota_bytes: u64) -> Option<String> {
+pub(super) fn find_obstacle(held: &HeldPartition, quota: &Quota) -> Option<String> {
     let data = &held.data;
     let grant = held.grant.as_ref()?;
 
@@ -38,13 +39,13 @@ pub(super) fn find_obstacle(held: &HeldPartition, quota_bytes: u64) -> Option<St
 
     // Outcomes are stored whatever the quota, so this is what bounds them.
     let usage = usage_with_progress(data);
-    if usage.total_bytes() > quota_bytes {
+    if usage.total_bytes() > quota.bytes {
         let partition = grant.partition;
-        let remedy = usage.remedy();
+        let remedy = usage.remedy(quota);
 
         return Some(format!(
             "partition {partition} is full, because it uses {}; {remedy}",
-            usage.describe(quota_bytes)
+            usage.describe(quota.bytes)
         ));
     }
 
@@ -59,7 +60,7 @@ pub(super) fn find_obstacle(held: &HeldPartition, quota_bytes: u64) -> Option<St
 pub(in crate::state) struct JobOverview<'a> {
     pub(in crate::state) held: &'a HeldPartition,
     pub(in crate::state) limits: &'a JobLimits,
-    pub(in crate::state) quota_bytes: u64,
+    pub(in crate::state) quota: &'a Quota,
     pub(in crate::state) now: Time,
 }
 
@@ -69,7 +70,7 @@ impl JobOverview<'_> {
         match self.limits.get(operation) {
             None => Some(format!(r#"the worker does not list '{operation}' under "jobs""#)),
             Some(0) => Some(format!(r#"the worker's limit for '{operation}' under "jobs" is 0"#)),
-            Some(_) => find_obstacle(self.held, self.quota_bytes),
+            Some(_) => find_obstacle(self.held, self.quota),
         }
     }
 

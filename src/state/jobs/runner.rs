@@ -148,7 +148,7 @@ impl JobRunner {
         let excess_bytes = usage_with_progress(&held.data).total_bytes().saturating_sub(store.quota_bytes());
         held.data.free_replies(excess_bytes, now);
 
-        if find_obstacle(&held, store.quota_bytes()).is_some() {
+        if find_obstacle(&held, &store.account.quota()).is_some() {
             return false;
         }
 

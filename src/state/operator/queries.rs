@@ -47,7 +47,8 @@ pub(in crate::state) fn list_failing(
 
     let store = &executor.store;
     let held = store.owned(grant)?;
-    let jobs = JobOverview { held: &held, limits, quota_bytes: store.quota_bytes(), now: store.clock.now() };
+    let quota = &store.account.quota();
+    let jobs = JobOverview { held: &held, limits, quota, now: store.clock.now() };
 
     let mut keys = BTreeSet::new();
     keys.extend(with_failing_message.iter().map(String::as_str));
@@ -105,7 +106,8 @@ pub(in crate::state) fn get(
     ];
 
     let timers = held.data.entry(key).timers.named_delays(now);
-    let jobs = JobOverview { held: &held, limits, quota_bytes: executor.store.quota_bytes(), now }.reports_of(key);
+    let quota = &executor.store.account.quota();
+    let jobs = JobOverview { held: &held, limits, quota, now }.reports_of(key);
     let report = KeyReport { held: None, timers, jobs, waiting: waiting.into_iter().flatten().collect(), turns };
     let report = serde_json::to_string(&report).map_err(ServiceError::internal)?;
     let outcome = inspection::encode(&(inspection::get(&held.data, key, now), Some(report)));

@@ -17,13 +17,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 use crate::state::data::backlogs::Backlogs;
+use crate::state::data::quota::Quota;
 use crate::state::data::sends::{SendQueues, SendUsage};
-use crate::types::PartitionCount;
+use crate::types::{NodeName, PartitionCount};
 
 pub(in crate::state) struct MemoryAccount {
     memory_bytes: u64,
     /// The smallest quota that any member has.
     quota_bytes: AtomicU64,
+    /// Apart from the size, which every turn reads.
+    quota_set_by: Mutex<Option<NodeName>>,
     /// Locked after a partition.
     backlogs: Mutex<Backlogs>,
     /// Notified when the other nodes should learn of this node's sends.
@@ -54,6 +57,7 @@ impl MemoryAccount {
         Self {
             memory_bytes,
             quota_bytes: AtomicU64::new(quota_bytes),
+            quota_set_by: Mutex::default(),
             backlogs: Mutex::new(Backlogs::new(send_account_bytes(memory_bytes))),
             is_report_due: Notify::new(),
         }
@@ -67,8 +71,17 @@ impl MemoryAccount {
         self.quota_bytes.load(Ordering::Relaxed)
     }
 
-    pub(in crate::state) fn set_quota_bytes(&self, bytes: u64) {
-        self.quota_bytes.store(bytes, Ordering::Relaxed);
+    pub(in crate::state) fn quota(&self) -> Quota {
+        let set_by = self.quota_set_by.lock().unwrap_or_else(PoisonError::into_inner);
+
+        Quota { bytes: self.quota_bytes(), set_by: set_by.clone() }
+    }
+
+    pub(in crate::state) fn set_quota(&self, quota: Quota) {
+        let mut set_by = self.quota_set_by.lock().unwrap_or_else(PoisonError::into_inner);
+
+        *set_by = quota.set_by;
+        self.quota_bytes.store(quota.bytes, Ordering::Relaxed);
     }
 
     pub(in crate::state) fn log_bytes(&self) -> u64 {

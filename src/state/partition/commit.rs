@@ -16,10 +16,10 @@ use crate::state::data::send_limits::{SendDemand, Shortage};
 use crate::state::data::sends::{KeySend, SendRow};
 use crate::types::{ErrorCode, Time, Version};
 
-/// The node's part in a commit.
 /// A job's key, names and error.
 const JOB_FIELDS_MAX_BYTES: usize = 3 * 1024;
 
+/// The node's part in a commit.
 pub(in crate::state) struct CommitLimits<'a> {
     pub(in crate::state) now: Time,
     pub(in crate::state) change_max_bytes: usize,
@@ -30,8 +30,8 @@ pub(in crate::state) struct CommitLimits<'a> {
 pub(in crate::state) enum CommitError {
     /// Ownership has ended, or the change exceeds a fixed limit.
     Failed(ServiceError),
-    /// With the free bytes that the change needs in the partition.
-    NoQuota(ServiceError, u64),
+    /// With the cause, and the free bytes that the change needs in the partition.
+    NoQuota(String, u64),
     HeldUp(SendDemand, Shortage),
 }
 
@@ -44,7 +44,8 @@ impl From<ServiceError> for CommitError {
 impl From<CommitError> for ServiceError {
     fn from(error: CommitError) -> Self {
         match error {
-            CommitError::Failed(error) | CommitError::NoQuota(error, _) => error,
+            CommitError::Failed(error) => error,
+            CommitError::NoQuota(cause, _) => Self::not_executed(ErrorCode::Overloaded, cause),
             CommitError::HeldUp(demand, shortage) => {
                 let cause = shortage.describe(&demand.target);
                 Self::not_executed(ErrorCode::Overloaded, format!("{cause}; retry later, or see 'nats-ring alerts'"))
@@ -105,8 +106,10 @@ impl HeldPartition {
         let excess_bytes = change.excess_bytes(&self.data, quota_bytes);
         self.data.free_replies(excess_bytes, limits.now);
 
-        let has_quota = change.check_quota(grant.partition, &self.data, quota_bytes);
-        has_quota.map_err(|error| CommitError::NoQuota(error, change.needed_bytes()))?;
+        if change.excess_bytes(&self.data, quota_bytes) > 0 {
+            let cause = change.describe_excess(grant.partition, self.data.usage(), &limits.account.quota());
+            return Err(CommitError::NoQuota(cause, change.needed_bytes()));
+        }
 
         Ok(Commit { large_state, ..self.append(grant, change.rows, body, limits.now, quota_bytes) })
     }

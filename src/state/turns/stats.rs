@@ -11,14 +11,15 @@ use super::transition::TurnKind;
 use crate::health::{JobCounts, Vitals};
 use crate::state::api::handler::JobLimits;
 use crate::state::data::partition::PartitionState;
+use crate::state::data::quota::Quota;
 use crate::state::jobs::overview::JobOverview;
 use crate::state::partition::congestion::Congestion;
 use crate::types::{NodeName, PartitionId, Time};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
-/// So does one that has dropped replies within this time.
-const DROPPED_REPLIES_ALERT_TIME: Duration = Duration::from_secs(60);
+/// So does one that has dropped replies or rejected a turn within this time.
+const SHORTAGE_ALERT_TIME: Duration = Duration::from_secs(60);
 
 /// Events since the process started.
 #[derive(Debug, Default)]
@@ -127,8 +128,9 @@ impl StateStats {
         older: &OlderMembers,
     ) -> Self {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let quota = &store.account.quota();
         let mut stats = Self {
-            quota_bytes: store.quota_bytes(),
+            quota_bytes: quota.bytes,
             calls: read(&counters.calls),
             replays: read(&counters.replays),
             timers_fired: read(&counters.timers_fired),
@@ -168,7 +170,7 @@ impl StateStats {
             stats.pending_messages += data.outbox().len() as u64;
             stats.replies += (data.replies.window(true).len() + data.replies.window(false).len()) as u64;
 
-            let jobs = JobOverview { held: &held, limits, quota_bytes: stats.quota_bytes, now };
+            let jobs = JobOverview { held: &held, limits, quota, now };
             jobs.count(&mut stats.jobs);
 
             // Failing work comes first, because a failing result can be what fills the partition.
@@ -178,12 +180,14 @@ impl StateStats {
 
             let used_bytes = data.usage().total_bytes();
             if used_bytes > stats.fullest_partition_bytes || stats.quota_pressure.is_none() {
-                stats.quota_pressure =
-                    describe_pressure(partition, data, stats.quota_bytes, now).or(stats.quota_pressure);
+                stats.quota_pressure = describe_pressure(partition, data, quota, now).or(stats.quota_pressure);
             }
 
             stats.fullest_partition_bytes = stats.fullest_partition_bytes.max(used_bytes);
         }
+
+        // A large turn, or one of a key with many jobs or messages, is rejected long before its partition is full.
+        stats.quota_pressure = stats.quota_pressure.or_else(|| store.quota_rejection_within(SHORTAGE_ALERT_TIME));
 
         let stall = congestion.describe(stall.map(|stall| stall.description));
 
@@ -206,13 +210,13 @@ impl StateStats {
     }
 }
 
-fn describe_pressure(partition: PartitionId, data: &PartitionState, quota_bytes: u64, now: Time) -> Option<String> {
+fn describe_pressure(partition: PartitionId, data: &PartitionState, quota: &Quota, now: Time) -> Option<String> {
     let usage = data.usage();
-    let drops_replies = data.replies.freed_at.is_some_and(|time| now.since(time) < DROPPED_REPLIES_ALERT_TIME);
-    if !drops_replies && usage.total_bytes() < quota_bytes / 100 * QUOTA_ALERT_PERCENT {
+    let drops_replies = data.replies.freed_at.is_some_and(|time| now.since(time) < SHORTAGE_ALERT_TIME);
+    if !drops_replies && usage.total_bytes() < quota.bytes / 100 * QUOTA_ALERT_PERCENT {
         return None;
     }
 
     let consequence = if drops_replies { ", and drops replies after a minute" } else { "" };
-    Some(format!("partition {partition} uses {}{consequence}; {}", usage.describe(quota_bytes), usage.remedy()))
+    Some(format!("partition {partition} uses {}{consequence}; {}", usage.describe(quota.bytes), usage.remedy(quota)))
 }

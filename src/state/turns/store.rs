@@ -93,6 +93,8 @@ pub(in crate::state) struct StateStore {
     pub(in crate::state) has_holdups: Notify,
     /// Why a stream that turns publish to is unfit for that.
     stream_problem: Mutex<Option<String>>,
+    /// When the quota last rejected a turn, and why.
+    quota_rejection: Mutex<Option<(Time, String)>>,
     /// The stalls of partitions that have left, each with the time until which it is reported.
     departed_stalls: Mutex<Vec<(Stall, Time)>>,
 }
@@ -114,6 +116,7 @@ impl StateStore {
             has_jobs: Notify::new(),
             has_holdups: Notify::new(),
             stream_problem: Mutex::default(),
+            quota_rejection: Mutex::default(),
             departed_stalls: Mutex::default(),
         }
     }
@@ -141,6 +144,17 @@ impl StateStore {
 
     pub(in crate::state) fn set_stream_problem(&self, problem: Option<String>) {
         *self.stream_problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+    }
+
+    /// Why the quota last rejected a turn, if it has done so within `period`.
+    pub(super) fn quota_rejection_within(&self, period: Duration) -> Option<String> {
+        let (rejected_at, cause) = self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+
+        (self.clock.now().since(rejected_at) < period).then_some(cause)
+    }
+
+    fn record_quota_rejection(&self, cause: &str, now: Time) {
+        *self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, cause.to_owned()));
     }
 
     fn departed_stalls(&self) -> MutexGuard<'_, Vec<(Stall, Time)>> {
@@ -239,8 +253,10 @@ impl StateStore {
             CommitLimits { now: self.clock.now(), change_max_bytes: self.change_max_bytes, account: &self.account };
 
         let commit = held.commit_turn(grant, turn, change, &limits);
-        if matches!(commit, Err(CommitError::HeldUp(..))) && turn.work_kind().is_some() {
-            self.has_holdups.notify_one();
+        match &commit {
+            Err(CommitError::HeldUp(..)) if turn.work_kind().is_some() => self.has_holdups.notify_one(),
+            Err(CommitError::NoQuota(cause, _)) => self.record_quota_rejection(cause, limits.now),
+            _ => {}
         }
 
         Ok(self.replicate(held, grant, commit?))

@@ -115,6 +115,21 @@ async fn an_alert_is_raised_before_the_quota_is_reached_and_ends_with_the_pressu
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rejection_raises_the_alert_for_a_minute_at_any_number_of_partitions() {
+    for partitions in [1, 256] {
+        let fixture = Fixture::new(partitions);
+        fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES)).await;
+
+        assert_fails(fixture.run("key", json!({"padding_bytes": QUOTA_BYTES})).await, "overloaded", "it uses 0 of");
+        fixture.ring.advance(SECOND * 59).await;
+        assert!(fixture.has_alert("has no room"));
+
+        fixture.ring.advance(SECOND * 10).await;
+        assert!(!fixture.has_alert("has no room"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_smallest_quota_of_the_members_applies_but_replicas_keep_everything() {
     let fixture = Fixture::new(1);
     fixture.start(&["a"]).await;
@@ -124,6 +139,7 @@ async fn the_smallest_quota_of_the_members_applies_but_replicas_keep_everything(
     fixture.ring.advance(SECOND * 2).await;
     assert_eq!(fixture.owner("key"), "a");
     assert_eq!(fill(&fixture).await, 0);
+    assert_fails(fixture.run("key", json!({"add": 1})).await, "overloaded", "node 'b' has the smallest quota");
 
     fixture.ring.leave("a").await.unwrap();
     assert_eq!(fixture.account("large").await.count, 1);

@@ -2,6 +2,7 @@
 
 mod backup;
 mod batches;
+mod capacity;
 mod contract;
 #[cfg(target_os = "linux")]
 mod disks;

@@ -7,7 +7,7 @@ use super::ids::TimerIdentity;
 use super::job::{JOBS_PER_KEY_MAX, JobRow, JobStatus, KeyJob};
 use super::job_table::JobTable;
 use super::partition::{PartitionState, QuotaUsage, message_bytes};
-use super::quota::Quota;
+use super::quota::{Quota, reserve_bytes};
 use super::replies::record_bytes;
 use super::rows::{MarkRow, MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
 use super::send_limits::SendDemand;
@@ -34,11 +34,13 @@ pub(in crate::state) struct FinishedTurn {
     pub(in crate::state) sends: Vec<(PartitionId, Arc<KeySend>)>,
     /// The jobs of `effects`, or one that is imported.
     pub(in crate::state) jobs: Vec<(KeyJob, JobStatus)>,
+    /// Whether the event was a timer, a send or a job's result.
+    pub(in crate::state) may_use_reserve: bool,
 }
 
 impl FinishedTurn {
     pub(in crate::state) fn new(key: Arc<str>, effects: TurnEffects) -> Self {
-        Self { key, effects, reply: None, mark: None, sends: Vec::new(), jobs: Vec::new() }
+        Self { key, effects, reply: None, mark: None, sends: Vec::new(), jobs: Vec::new(), may_use_reserve: false }
     }
 }
 
@@ -67,12 +69,13 @@ pub(in crate::state) struct PlannedChange {
     unpublished_bytes: u64,
     finished_send_bytes: Option<u64>,
     jobs: JobTotals,
+    may_use_reserve: bool,
 }
 
 impl PlannedChange {
     /// Plans the change that will have `version`. It has no rows if the turn changes and records nothing.
     pub(in crate::state) fn of(turn: FinishedTurn, partition: &PartitionState, version: Version) -> Self {
-        let FinishedTurn { key, effects, reply, mark, sends, jobs } = turn;
+        let FinishedTurn { key, effects, reply, mark, sends, jobs, may_use_reserve } = turn;
         let old_entry = partition.entry(&key);
         let mut new_entry = old_entry.clone();
         let mut rows = Vec::new();
@@ -129,6 +132,7 @@ impl PlannedChange {
             unpublished_bytes,
             finished_send_bytes: effects.finished_send.map(|(_, send)| send.bytes()),
             jobs,
+            may_use_reserve,
         }
     }
 
@@ -164,9 +168,10 @@ impl PlannedChange {
         (self.stored_bytes() + self.added_bytes).saturating_sub(self.replaced_bytes())
     }
 
-    /// The free room that the change needs, apart from that for the key's unpublished messages.
-    pub(in crate::state) fn needed_bytes(&self) -> u64 {
-        self.growth_bytes() + self.jobs.kept_bytes
+    /// The free room that the change needs in the quota and its reserve together, apart from that for the key's
+    /// unpublished messages. A turn that is larger than the reserve needs only all of that.
+    pub(in crate::state) fn needed_bytes(&self, quota_bytes: u64) -> u64 {
+        self.growth_bytes().min(reserve_bytes(quota_bytes)) + self.jobs.kept_bytes
     }
 
     /// The key's new state and timers, and the jobs that the turn starts.
@@ -178,7 +183,23 @@ impl PlannedChange {
         self.old_key_bytes + self.jobs.removed_bytes
     }
 
-    /// The bytes that the partition must free before it has room for the change.
+    pub(in crate::state) fn fits(&self, partition: &PartitionState, quota_bytes: u64) -> bool {
+        self.excess_bytes(partition, quota_bytes) <= self.usable_reserve_bytes(partition, quota_bytes)
+    }
+
+    fn usable_reserve_bytes(&self, partition: &PartitionState, quota_bytes: u64) -> u64 {
+        if !self.may_use_reserve {
+            return 0;
+        }
+
+        // Sends and the errors of earlier jobs can use up the reserve, and only a job may be able to free it again.
+        let has_other_jobs = partition.jobs.bytes() > self.jobs.removed_bytes;
+        let exempt_bytes = if has_other_jobs { 0 } else { self.jobs.added_bytes };
+
+        (reserve_bytes(quota_bytes) + exempt_bytes).max(self.growth_bytes())
+    }
+
+    /// The bytes that the partition must free before it has room for the change without the reserve.
     pub(in crate::state) fn excess_bytes(&self, partition: &PartitionState, quota_bytes: u64) -> u64 {
         if self.growth_bytes() == 0 {
             return 0;
@@ -188,12 +209,13 @@ impl PlannedChange {
         let allowance = if is_shrinking { quota_bytes / SHRINKING_ALLOWANCE_DIVISOR } else { 0 };
 
         // A key's unpublished messages and jobs may not exceed the free room, so that one key cannot take all of it.
-        let needed_bytes = partition.usage().total_bytes() + self.needed_bytes() + self.unpublished_bytes;
+        let pending_bytes = self.jobs.kept_bytes + self.unpublished_bytes;
+        let needed_bytes = partition.usage().total_bytes() + self.growth_bytes() + pending_bytes;
 
         needed_bytes.saturating_sub(quota_bytes.saturating_add(allowance + self.jobs.later_result_bytes))
     }
 
-    /// Says why a change has `excess_bytes`, and what to do.
+    /// Says why a change does not fit, and what to do.
     pub(in crate::state) fn describe_excess(&self, id: PartitionId, usage: QuotaUsage, quota: &Quota) -> String {
         let fits_alone = usage.total_bytes() + self.growth_bytes() <= quota.bytes;
 

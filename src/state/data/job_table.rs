@@ -63,6 +63,10 @@ impl StoredJob {
         self.job.bytes(self.outcome())
     }
 
+    fn unfinished_bytes(&self) -> u64 {
+        if self.outcome().is_some() { 0 } else { self.bytes() }
+    }
+
     pub(in crate::state) fn status(&self, now: Time) -> JobStatus {
         JobStatus {
             failures: self.failures,
@@ -119,6 +123,7 @@ pub(in crate::state) struct JobTable {
     jobs: BTreeMap<JobPlace, StoredJob>,
     operations: BTreeMap<Arc<str>, OperationJobs>,
     bytes: u64,
+    unfinished_bytes: u64,
     progress_bytes: u64,
     last_result_number: u64,
     held_back: BTreeSet<JobPlace>,
@@ -138,6 +143,11 @@ impl JobTable {
     /// The memory that counts against the quota.
     pub(in crate::state) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The part of `bytes` for the jobs that wait or run.
+    pub(in crate::state) fn unfinished_bytes(&self) -> u64 {
+        self.unfinished_bytes
     }
 
     pub(in crate::state) fn progress_bytes(&self) -> u64 {
@@ -301,6 +311,7 @@ impl JobTable {
 
     fn add_to_indexes(&mut self, stored: &StoredJob) {
         self.bytes += stored.bytes();
+        self.unfinished_bytes += stored.unfinished_bytes();
         self.progress_bytes += stored.progress_bytes();
 
         if stored.hold.is_some() && matches!(stored.phase, JobPhase::Waiting) {
@@ -317,6 +328,7 @@ impl JobTable {
 
     fn remove_from_indexes(&mut self, stored: &StoredJob) {
         self.bytes -= stored.bytes();
+        self.unfinished_bytes -= stored.unfinished_bytes();
         self.progress_bytes -= stored.progress_bytes();
 
         if stored.hold.is_some() {

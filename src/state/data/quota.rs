@@ -1,6 +1,14 @@
 //! The limit on the memory of each partition, and the node whose settings decide it.
+//!
+//! Calls, messages and imports bring new work, and stop at the quota. Timers, sends, jobs and their results finish work
+//! that was accepted, and may use a *reserve* beyond it. Without that, a full partition could not empty itself.
 
 use crate::types::NodeName;
+
+/// The size of the reserve, unless a single turn needs more.
+pub(in crate::state) fn reserve_bytes(quota_bytes: u64) -> u64 {
+    quota_bytes / 8
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::state) struct Quota {

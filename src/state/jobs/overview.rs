@@ -9,9 +9,10 @@ use crate::health::JobCounts;
 use crate::rpc::Rejection;
 use crate::state::api::handler::JobLimits;
 use crate::state::data::due::{Stall, StallRank};
+use crate::state::data::job::KeyJob;
 use crate::state::data::job_table::{JobPhase, StoredJob};
 use crate::state::data::partition::{PartitionState, QuotaUsage};
-use crate::state::data::quota::Quota;
+use crate::state::data::quota::{Quota, reserve_bytes};
 use crate::state::data::rows::age_ms;
 use crate::state::partition::durability::{self, CommitRule};
 use crate::state::partition::held::HeldPartition;
@@ -28,8 +29,19 @@ pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
     QuotaUsage { job_bytes: usage.job_bytes + data.jobs.progress_bytes(), ..usage }
 }
 
-/// Why the partition starts no attempts at present.
-pub(super) fn find_obstacle(held: &HeldPartition, quota: &Quota) -> Option<String> {
+/// Outcomes are stored whatever the quota, so this is what bounds them.
+///
+/// A job that a turn had room to commit must be able to start. The unfinished jobs therefore do not count, and the
+/// job's key may be the one turn that is larger than the reserve.
+fn has_room_for_attempt(data: &PartitionState, key: &str, quota_bytes: u64) -> bool {
+    let used_bytes = usage_with_progress(data).total_bytes() - data.jobs.unfinished_bytes();
+    let key_bytes = data.keys().get(key).map_or(0, |entry| entry.bytes(key));
+
+    used_bytes.saturating_sub(quota_bytes) <= reserve_bytes(quota_bytes).max(key_bytes)
+}
+
+/// Why the partition starts no attempts for the key at present.
+pub(super) fn find_obstacle(held: &HeldPartition, key: &str, quota: &Quota) -> Option<String> {
     let data = &held.data;
     let grant = held.grant.as_ref()?;
 
@@ -37,9 +49,8 @@ pub(super) fn find_obstacle(held: &HeldPartition, quota: &Quota) -> Option<Strin
         return Some("the partition waits for an import to finish".to_owned());
     }
 
-    // Outcomes are stored whatever the quota, so this is what bounds them.
-    let usage = usage_with_progress(data);
-    if usage.total_bytes() > quota.bytes {
+    if !has_room_for_attempt(data, key, quota.bytes) {
+        let usage = usage_with_progress(data);
         let partition = grant.partition;
         let remedy = usage.remedy(quota);
 
@@ -65,12 +76,14 @@ pub(in crate::state) struct JobOverview<'a> {
 }
 
 impl JobOverview<'_> {
-    /// Why no job of the operation can start, even once a slot is free.
-    fn obstacle_for(&self, operation: &str) -> Option<String> {
+    /// Why the job cannot start, even once a slot is free.
+    fn obstacle_for(&self, job: &KeyJob) -> Option<String> {
+        let operation = &*job.spec.operation;
+
         match self.limits.get(operation) {
             None => Some(format!(r#"the worker does not list '{operation}' under "jobs""#)),
             Some(0) => Some(format!(r#"the worker's limit for '{operation}' under "jobs" is 0"#)),
-            Some(_) => find_obstacle(self.held, self.quota),
+            Some(_) => find_obstacle(self.held, &job.key, self.quota),
         }
     }
 
@@ -83,7 +96,7 @@ impl JobOverview<'_> {
         let final_error = stored.outcome().and_then(|outcome| outcome.clone().err());
 
         let (stage, obstacle) = match stored.phase {
-            JobPhase::Waiting => (JobStage::Waiting, self.obstacle_for(operation)),
+            JobPhase::Waiting => (JobStage::Waiting, self.obstacle_for(&stored.job)),
             JobPhase::Running(_) => (JobStage::Running, None),
             JobPhase::Finished { .. } => (JobStage::Finished, None),
         };
@@ -125,10 +138,10 @@ impl JobOverview<'_> {
     pub(in crate::state) fn describe_stall(&self) -> Option<Stall> {
         let table = &self.held.data.jobs;
 
-        let stalls = table.operations().iter().filter_map(|(operation, jobs)| {
+        let stalls = table.operations().values().filter_map(|jobs| {
             let (due_at, place) = jobs.next().filter(|(due_at, _)| self.now.since(*due_at) >= BLOCKED_TIME_MAX)?;
-            let obstacle = self.obstacle_for(operation)?;
             let job = &table.all().get(place)?.job;
+            let obstacle = self.obstacle_for(job)?;
 
             Some(Stall {
                 rank: StallRank::DueAt(*due_at),

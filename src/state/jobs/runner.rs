@@ -148,7 +148,10 @@ impl JobRunner {
         let excess_bytes = usage_with_progress(&held.data).total_bytes().saturating_sub(store.quota_bytes());
         held.data.free_replies(excess_bytes, now);
 
-        if find_obstacle(&held, &store.account.quota()).is_some() {
+        let next = held.data.jobs.operations().get(&head.operation).and_then(|jobs| jobs.next());
+        let Some((_, (key, _))) = next else { return false };
+
+        if find_obstacle(&held, key, &store.account.quota()).is_some() {
             return false;
         }
 

@@ -8,8 +8,8 @@
 //! | Waiting sends | 1/8 | Turns that send are held up |
 //! | Their reserve | 1/8 | Turns of sends stop multiplying, and deliveries are refused |
 //!
-//! The first two are divided among the partitions. The frozen copies of exports use what the others leave. Loading
-//! and replication are never refused.
+//! The first two are divided among the partitions, and the first can grow by the reserve of the quota. The frozen
+//! copies of exports use what the others leave. Loading and replication are never refused.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

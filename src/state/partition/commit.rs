@@ -106,9 +106,9 @@ impl HeldPartition {
         let excess_bytes = change.excess_bytes(&self.data, quota_bytes);
         self.data.free_replies(excess_bytes, limits.now);
 
-        if change.excess_bytes(&self.data, quota_bytes) > 0 {
+        if !change.fits(&self.data, quota_bytes) {
             let cause = change.describe_excess(grant.partition, self.data.usage(), &limits.account.quota());
-            return Err(CommitError::NoQuota(cause, change.needed_bytes()));
+            return Err(CommitError::NoQuota(cause, change.needed_bytes(quota_bytes)));
         }
 
         Ok(Commit { large_state, ..self.append(grant, change.rows, body, limits.now, quota_bytes) })

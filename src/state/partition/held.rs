@@ -15,6 +15,7 @@ use crate::state::data::due::{DueKind, Stall, StallRank};
 use crate::state::data::frozen::FrozenPartition;
 use crate::state::data::holdup::Holdup;
 use crate::state::data::partition::PartitionState;
+use crate::state::data::quota::reserve_bytes;
 use crate::state::data::rows::{MarkRow, MessageId};
 use crate::state::data::sends::{KeySend, SendUsage};
 use crate::types::{AttemptRecord, Epoch, ErrorCode, PartitionId, Time, Version};
@@ -225,10 +226,11 @@ impl HeldPartition {
         }
     }
 
-    /// Ends the backoff of as many timers and sends as now fit in the quota.
+    /// Ends the backoff of as many timers and sends as now fit in the quota and its reserve.
     pub(in crate::state) fn retry_within_quota(&mut self, quota_bytes: u64, now: Time) {
         let Self { awaiting_quota, data, .. } = self;
-        let mut free_bytes = quota_bytes.saturating_sub(data.usage().total_bytes());
+        let limit_bytes = quota_bytes.saturating_add(reserve_bytes(quota_bytes));
+        let mut free_bytes = limit_bytes.saturating_sub(data.usage().total_bytes());
 
         awaiting_quota.retain(|key, bytes| {
             let fits = *bytes + data.message_bytes_of(key) <= free_bytes;

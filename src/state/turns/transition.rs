@@ -307,6 +307,8 @@ impl OpenTurn {
         };
 
         let mut change = FinishedTurn::new(Arc::clone(&self.key), effects);
+        change.may_use_reserve = matches!(self.work_kind(), Some(BackgroundKind::Due(_)));
+
         let effects = &mut change.effects;
 
         match &self.kind {

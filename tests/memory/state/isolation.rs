@@ -355,10 +355,16 @@ async fn a_send_that_found_its_partition_full_runs_within_seconds_of_the_room() 
     let fixture = Fixture::new(1);
     fixture.start_with(&["a"], |service| service.quota(20_000)).await;
     fixture.run("large", json!({"padding_bytes": 19_000})).await.unwrap();
+
+    // The first send takes the reserve.
+    fixture.run("ann", send_to("large", &json!({"padding_bytes": 22_000}))).await.unwrap();
+    fixture.ring.advance(SECOND).await;
     fixture.run("ann", send_to("bob", &json!({"add": 1, "padding_bytes": 5000}))).await.unwrap();
 
     // The backoff has just begun to be 30 s.
     fixture.ring.advance(SECOND * 55).await;
+    assert_eq!(fixture.client().get("bob").await.unwrap().unwrap().state, None);
+
     fixture.client().delete("large").await.unwrap();
     fixture.ring.advance(SECOND * 3).await;
 

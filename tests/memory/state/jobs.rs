@@ -319,7 +319,7 @@ async fn old_replies_make_room_for_an_attempt_when_progress_has_filled_the_parti
     fixture.start_with(&THREE, |service| service.quota(64 * 1024)).await;
     fixture.run_as("large", "caller", json!({"add": 1, "reply_padding_bytes": 40_000})).await.unwrap();
 
-    start_job(&fixture, "streams", "job", json!({"progress_bytes": 30_000, "sleep_ms": 250_000})).await;
+    start_job(&fixture, "streams", "job", json!({"progress_bytes": 40_000, "sleep_ms": 250_000})).await;
     start_job(&fixture, KEY, "job", json!({"failures": 1, "retry_after_ms": 90_000})).await;
 
     fixture.ring.advance(SECOND * 110).await;
@@ -351,6 +351,44 @@ async fn the_jobs_of_one_key_leave_room_for_other_keys_and_a_partition_full_of_f
 
     fixture.ring.advance(SECOND * 20).await;
     assert_eq!(results_of(&fixture, "greedy").await.len(), started);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_a_send_has_started_beyond_the_reserve_runs_even_at_the_next_owner() {
+    let large_job = json!({"jobs": [["job", {"sleep_ms": 5000, "padding": "x".repeat(30_000)}]]});
+    let large_state = json!({"padding_bytes": 30_000, "jobs": [["job", {"sleep_ms": 5000}]]});
+
+    for script in [large_job, large_state] {
+        let fixture = Fixture::new(1);
+        fixture.start_with(&THREE, |service| service.quota(64_000)).await;
+        fixture.run("ballast", json!({"padding_bytes": 63_000})).await.unwrap();
+        assert_fails(fixture.run(KEY, script.clone()).await, "overloaded", "has no room");
+
+        fixture.run("sender", json!({"send": [[KEY, "run", script]]})).await.unwrap();
+        fixture.ring.advance(SECOND).await;
+        assert_eq!(fixture.handler.running_jobs(), 1);
+
+        fixture.crash_owner(KEY).await;
+        fixture.ring.advance(SECOND * 10).await;
+        assert_eq!(results_of(&fixture, KEY).await, ["job=1"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partition_whose_sends_have_used_up_the_reserve_still_takes_one_job_at_a_time() {
+    let fixture = Fixture::new(1);
+    fixture.start_with(&["a"], |service| service.quota(64_000)).await;
+
+    let job = json!({"jobs": [["job", {"label": "job", "sleep_ms": 10_000}]]});
+    fixture.run("sender", json!({"send": [["ballast", "run", {"padding_bytes": 71_000}]]})).await.unwrap();
+    fixture.ring.advance(SECOND).await;
+
+    fixture.run("sender", json!({"send": [["x", "run", job], ["y", "run", job]]})).await.unwrap();
+    fixture.ring.advance(SECOND * 5).await;
+    assert_eq!(fixture.handler.runs("job").len(), 1);
+
+    fixture.ring.advance(SECOND * 60).await;
+    assert_eq!([results_of(&fixture, "x").await, results_of(&fixture, "y").await], [["job=1"]; 2]);
 }
 
 #[tokio::test(start_paused = true)]

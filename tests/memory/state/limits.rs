@@ -49,6 +49,24 @@ async fn a_full_partition_rejects_growth_allows_shrinking_and_evicts_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sends_exceed_the_quota_by_an_eighth_or_by_one_turn_and_calls_do_not() {
+    // Calls leave about 200 bytes, and the reserve has 2,500.
+    for (padding_bytes, expected) in [(1000, 2), (10_000, 1)] {
+        let fixture = Fixture::new(1);
+        fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES)).await;
+        fill(&fixture).await;
+
+        let script = json!({"add": 1, "padding_bytes": padding_bytes});
+        let sends = Vec::from_iter((0..5).map(|number| json!([format!("target-{number}"), "run", script])));
+        fixture.run("sender", json!({"send": sends})).await.unwrap();
+        fixture.ring.advance(SECOND * 60).await;
+
+        assert_eq!(fixture.client().list("target-", None, 10).await.unwrap().keys.len(), expected);
+        assert_fails(fixture.run("new", json!({"add": 1})).await, "overloaded", "has no room");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn replies_to_callers_ids_fill_the_quota_until_their_window_ends() {
     let fixture = Fixture::new(1);
     fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES).dedup_window(SECOND * 10)).await;

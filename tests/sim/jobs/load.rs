@@ -68,6 +68,12 @@ pub(super) async fn make_trouble(ring: &WorkshopRing) -> Infallible {
     }
 }
 
+pub(super) async fn fill_partitions(ring: &WorkshopRing) {
+    for key in KEYS {
+        ring.through_any_node(async |node| fill_partition(node, ring.workload.quota_bytes, key).await).await;
+    }
+}
+
 pub(super) async fn end_trouble(ring: &WorkshopRing, node: &Ring) -> Result<(), BoxError> {
     ring.workload.set_failing_key(None);
 

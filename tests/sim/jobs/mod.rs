@@ -78,18 +78,18 @@ async fn read_books(node: &Ring) -> Result<(OrderBooks, Option<String>), BoxErro
     Ok((OrderBooks::of(states.iter().map(|(key, state)| (*key, state.as_str()))), unfinished))
 }
 
-/// Waits until no job is left, and checks the keys.
+/// Waits until no job is left, and checks the keys. Partitions stay full meanwhile, because the reserve must suffice.
 async fn check_at_rest(ring: &WorkshopRing) -> Result<OrderBooks, String> {
-    let read_when_idle = async |node: &Ring| {
-        load::end_trouble(ring, node).await?;
+    ring.workload.set_failing_key(None);
 
-        match read_books(node).await? {
-            (books, Some(unfinished)) if books.check_results().is_ok() => Err(unfinished.into()),
-            (books, _) => Ok(books),
-        }
+    let read_when_idle = async |node: &Ring| match read_books(node).await? {
+        (books, Some(unfinished)) if books.check_results().is_ok() => Err(BoxError::from(unfinished)),
+        (books, _) => Ok(books),
     };
 
     let books = retry(ring, ALL_END, read_when_idle).await?;
+    retry(ring, "the ballast is deleted", async |node: &Ring| load::end_trouble(ring, node).await).await?;
+
     books.check_results()?;
     ring.workload.check_runs(&books)?;
 
@@ -121,6 +121,8 @@ async fn run_workshop(seed: u64) -> Result<SimulatedBackup, String> {
     let _log = std::env::var_os("SIM_LOG").map(|_| log::print_with(ring.ring.clock()));
 
     let mut backups = load_through_faults(&ring).await?;
+    load::fill_partitions(&ring).await;
+
     let mut jobs = check_at_rest(&ring).await?.orders();
 
     // A few long outages can take nearly the whole run.

@@ -85,6 +85,7 @@ impl Owner {
             jobs: Vec::from_iter(rng.hits(0.5).then(|| (job, JobStatus::default()))),
             sends: (0..rng.up_to(1)).map(|_| (self.draw_partition(), self.draw_send())).collect(),
             effects,
+            may_use_reserve: false,
             reply: rng.hits(0.7).then_some(reply),
             mark: self.data.applied.mark_for(&rng.up_to(60).to_string(), self.data.version().sequence + 1, 0),
         }

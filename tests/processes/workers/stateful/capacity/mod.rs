@@ -1,6 +1,7 @@
 //! The quota and the memory of a stateful ring, as an operator meets them.
 
 mod rejections;
+mod reserve;
 
 use serde_json::json;
 

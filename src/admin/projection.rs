@@ -1,4 +1,5 @@
-//! Projects the bytes that each node would hold under a plan, to tell whether a change loses entries.
+//! Projects the bytes that each node would hold under a plan, to tell whether a change loses a cache's entries, or
+//! gives a stateful node more than fits in its memory.
 //!
 //! A partition's size is that on its owner. A node that sends no report has unknown figures, and is assumed to have
 //! room.
@@ -20,7 +21,7 @@ pub(super) type MemoryReports = BTreeMap<NodeName, MemoryReport>;
 pub(crate) struct NodeProjection {
     pub(crate) node: NodeName,
     pub(crate) bytes_before: u64,
-    /// With complete replicas. The node evicts what exceeds its capacity.
+    /// With complete replicas. A cache evicts what exceeds its capacity.
     pub(crate) bytes_after: u64,
     /// The size of its own partitions, plus the request IDs of its replicas.
     pub(crate) owned_bytes_after: u64,
@@ -90,6 +91,41 @@ pub(super) fn objection_to_stop(
     let is_expected_back = !is_for_good && reports.get(node).is_some_and(|report| report.is_expected_back);
     let projections = project(reports, &rows_after_stop(view, node, is_expected_back)?);
 
+    let excess = match reports.values().any(|report| report.is_stateful) {
+        true => describe_state_excess(reports, view.plan.as_ref().map_or(&[], |plan| &plan.rows), &projections),
+        false => describe_cache_excess(view, reports, node, &projections),
+    };
+
+    Ok(excess.map(|excess| format!("without '{node}', {excess}; add a node first")))
+}
+
+/// Only a node that would gain state counts. A ring that is already too small must be able to restart with more memory.
+fn describe_state_excess(
+    reports: &MemoryReports,
+    current_rows: &[Vec<NodeName>],
+    projections: &[NodeProjection],
+) -> Option<String> {
+    let assigned = project(reports, current_rows);
+
+    projections.iter().find_map(|NodeProjection { node, bytes_after, capacity_bytes, .. }| {
+        let capacity_bytes = (*capacity_bytes)?;
+        let assigned_bytes = assigned.iter().find(|now| now.node == *node).map_or(0, |now| now.bytes_after);
+
+        (*bytes_after > capacity_bytes.max(assigned_bytes)).then(|| {
+            let needed = describe_bytes(*bytes_after);
+            let room = describe_bytes(capacity_bytes);
+
+            format!("node '{node}' would hold {needed} of state but has room for {room}, so it may run out of memory")
+        })
+    })
+}
+
+fn describe_cache_excess(
+    view: &BucketView,
+    reports: &MemoryReports,
+    node: &NodeName,
+    projections: &[NodeProjection],
+) -> Option<String> {
     let cordoned = view.effective_config().cordoned;
     let mut substitutes = projections.iter().filter(|projection| !cordoned.contains(&projection.node));
     let has_substitute = substitutes.any(|projection| can_take_all(reports, projection, node));
@@ -97,9 +133,7 @@ pub(super) fn objection_to_stop(
     let cannot_own = projections.iter().find_map(|projection| describe_owned_excess(reports, projection));
     let cannot_own = cannot_own.filter(|_| !has_substitute);
 
-    let excess = cannot_own.or_else(|| projections.iter().find_map(|projection| describe_excess(reports, projection)));
-
-    Ok(excess.map(|excess| format!("without '{node}', {excess}; add a node first")))
+    cannot_own.or_else(|| projections.iter().find_map(|projection| describe_excess(reports, projection)))
 }
 
 fn owned_bytes(reports: &MemoryReports, node: &NodeName) -> u64 {
@@ -145,4 +179,44 @@ fn describe_excess(reports: &MemoryReports, projection: &NodeProjection) -> Opti
             projection.node
         )
     })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Each row is a string with one letter for each node.
+    fn rows(rows: [&str; 3]) -> Vec<Vec<NodeName>> {
+        rows.map(|row| row.chars().map(|name| NodeName::new(name.to_string()).unwrap()).collect()).into()
+    }
+
+    /// Each partition has 1 KiB.
+    fn state_excess(capacity_bytes: u64, before: [&str; 3], after: [&str; 3]) -> Option<String> {
+        let before = rows(before);
+        let mut reports = MemoryReports::new();
+
+        for (partition, row) in (0..).map(PartitionId::new).zip(&before) {
+            let usage = &mut reports.entry(row[0].clone()).or_default().usage;
+
+            usage.capacity_bytes = capacity_bytes;
+            usage.owned.push((partition, 1024));
+        }
+
+        describe_state_excess(&reports, &before, &project(&reports, &rows(after)))
+    }
+
+    #[test]
+    fn a_stop_is_refused_if_the_replicas_that_a_stateful_node_gains_exceed_its_capacity() {
+        let before = ["ab", "bc", "ca"];
+        let after = ["ab", "ba", "ab"];
+
+        assert_eq!(state_excess(3072, before, after), None);
+        assert!(state_excess(3071, before, after).unwrap().starts_with("node 'a' would hold 3.0 KiB of state"));
+    }
+
+    #[test]
+    fn a_stateful_node_that_is_already_over_its_capacity_prevents_no_stop_that_adds_nothing() {
+        assert_eq!(state_excess(1, ["abc", "bca", "cab"], ["ab", "ba", "ab"]), None);
+    }
 }

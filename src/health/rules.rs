@@ -64,6 +64,8 @@ pub struct Vitals {
     pub(crate) unable_to_serve: Option<String>,
     /// Describes the partition that is closest to its quota of state, if it is nearly full, or a recent rejection.
     pub(crate) quota_pressure: Option<String>,
+    /// Describes the state that the node holds, if that does not fit in its memory.
+    pub(crate) memory_shortage: Option<String>,
     /// Why timers or outgoing messages of stateful workers are overdue.
     pub(crate) state_stall: Option<String>,
     /// The jobs of stateful workers, by operation.
@@ -207,6 +209,10 @@ impl AlertRules {
     }
 
     fn memory_short(&self, vitals: &Vitals, load: &NodeLoad) -> Option<String> {
+        if vitals.memory_shortage.is_some() {
+            return vitals.memory_shortage.clone();
+        }
+
         if load.memory > MEMORY_SHORT_ABOVE {
             return Some(format!("the process uses {:.0} % of its memory limit", load.memory * 100.0));
         }

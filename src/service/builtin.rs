@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{ExecutedNow, Grant, MemoryHooks, Request, ServiceError, UpcomingKey};
+use super::{ExecutedNow, Grant, MemoryHooks, MemoryUsage, Request, ServiceError, UpcomingKey};
 use crate::types::{NodeName, PartitionId, Version};
 
 /// The start of a label that stands for settings on which all nodes should agree. A difference raises an alert.
@@ -25,6 +25,7 @@ pub struct BuiltinHooks<'a> {
     pub(crate) replica_reads: Option<&'a dyn ReplicaReadHooks>,
     pub(crate) persistence: Option<&'a dyn PersistenceHooks>,
     pub(crate) memory: Option<&'a dyn MemoryHooks>,
+    pub(crate) stored_state: Option<&'a dyn StoredStateHooks>,
     /// Sizes the replication logs of a service that never evicts, and so does not implement `Service::memory`.
     pub(crate) memory_bytes: Option<u64>,
     /// Whether a node whose write-ahead log fails gives up its partitions, and leaves the in-sync sets.
@@ -79,6 +80,11 @@ pub(crate) trait MembershipHooks: Sync {
     fn is_flushing(&self) -> bool {
         false
     }
+}
+
+/// Lets commands check that a node has room for further partitions of a service that never evicts.
+pub(crate) trait StoredStateHooks: Sync {
+    fn usage(&self) -> MemoryUsage;
 }
 
 /// Decides about requests whose key is busy. The methods are called under a lock, and must not block.

@@ -25,6 +25,7 @@ use serde::de::DeserializeOwned;
 pub use builtin::BuiltinHooks;
 pub(crate) use builtin::{
     FastPathHooks, KeyQueueHooks, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks, SETTINGS_LABEL,
+    StoredStateHooks,
 };
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};

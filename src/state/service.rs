@@ -30,7 +30,8 @@ use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
     BoxError, BuiltinHooks, CallerHeaders, Chunks, CopyChunks, Form, Grant, KeyQueueHooks, MembershipHooks,
-    PlainHeaders, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
+    MemoryUsage, PlainHeaders, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
+    StoredStateHooks,
 };
 use crate::types::guard::{self, Guard};
 use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version, describe_bytes};
@@ -285,6 +286,7 @@ impl Service for StateService {
             membership: Some(self),
             key_queue: Some(self),
             plain_headers: Some(self),
+            stored_state: Some(self),
             memory_bytes: Some(self.executor.store.account.memory_bytes()),
             needs_working_log: true,
             ..BuiltinHooks::default()
@@ -312,6 +314,24 @@ impl KeyQueueHooks for StateService {
     /// A turn commits in its last step. A caller with its own ID could still fetch a late outcome.
     fn is_cancellable(&self, request: &Request) -> bool {
         request.form == Form::Native && request.once.is_some_and(|dedup| dedup.id.is_generated())
+    }
+}
+
+impl StoredStateHooks for StateService {
+    fn usage(&self) -> MemoryUsage {
+        let store = &self.executor.store;
+        let capacity_bytes = store.account.capacity_bytes();
+        let mut usage = MemoryUsage { capacity_bytes, owned_capacity_bytes: capacity_bytes, ..MemoryUsage::default() };
+
+        for (partition, slot) in store.slots() {
+            let held = slot.lock();
+            let bytes = held.data.lasting_bytes();
+
+            usage.held_bytes += bytes;
+            usage.owned.extend(held.grant.is_some().then_some((partition, bytes)));
+        }
+
+        usage
     }
 }
 

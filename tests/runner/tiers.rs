@@ -84,6 +84,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::sidecar::",
     "processes::workers::stateful::backup::",
     "processes::workers::stateful::batches::only_the_item_",
+    "processes::workers::stateful::capacity::scaling::",
     "processes::workers::stateful::contract::a_stream_that_could_",
     "processes::workers::stateful::jobs::a_job_that_keeps_",
     "processes::workers::stateful::jobs::a_running_job_does_not_",

@@ -101,10 +101,15 @@ impl LocalQueries for QueryContext {
     fn memory_report(&self) -> Option<MemoryReport> {
         let ring = self.ring()?;
         let parts = &ring.inner.parts;
-        let usage = parts.service.builtin_hooks().memory?.usage();
+        let hooks = parts.service.builtin_hooks();
+        let usage = match hooks.stored_state {
+            Some(state) => state.usage(),
+            None => hooks.memory?.usage(),
+        };
 
         Some(MemoryReport {
             usage,
+            is_stateful: hooks.stored_state.is_some(),
             is_expected_back: parts.returning.keep.is_some() && !parts.returning.delay.is_zero(),
         })
     }

@@ -1,7 +1,7 @@
 //! A node's response to an operator's command that projects memory.
 //!
-//! The request is a status request with the payload [`MEMORY_QUERY`]. A release before 0.5, and a service without a
-//! memory limit, respond with their status, which does not decode as a report.
+//! The request is a status request with the payload [`MEMORY_QUERY`]. A release before 0.5, a stateful node before
+//! 0.8, and a service without a memory limit respond with their status, which does not decode as a report.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,4 +14,7 @@ pub(crate) struct MemoryReport {
     pub(crate) usage: MemoryUsage,
     /// Whether its replica assignments stay reserved while it restarts.
     pub(crate) is_expected_back: bool,
+    /// Whether the node exceeds its capacity, where a cache would evict.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_stateful: bool,
 }

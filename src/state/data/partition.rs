@@ -221,9 +221,14 @@ impl PartitionState {
         QuotaUsage { key_bytes: self.key_bytes, reply_bytes, message_bytes: self.message_bytes, job_bytes }
     }
 
-    /// All memory, including the replies to generated IDs, and the sends.
+    /// The memory that counts against the quota, and the sends.
+    pub(in crate::state) fn lasting_bytes(&self) -> u64 {
+        self.usage().total_bytes() + self.sends.bytes()
+    }
+
+    /// All memory, including the replies to generated IDs.
     pub(in crate::state) fn bytes(&self) -> u64 {
-        self.usage().total_bytes() + self.replies.window(true).bytes() + self.sends.bytes()
+        self.lasting_bytes() + self.replies.window(true).bytes()
     }
 
     pub(in crate::state) fn free_replies(&mut self, excess_bytes: u64, now: Time) {

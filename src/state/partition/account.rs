@@ -88,6 +88,12 @@ impl MemoryAccount {
         self.memory_bytes / 8
     }
 
+    /// The room for `PartitionState::lasting_bytes`: all but the shares of the logs and the replies to generated IDs.
+    /// It is half as much again as the quotas should add up to, so a full ring can do without a third of its nodes.
+    pub(in crate::state) fn capacity_bytes(&self) -> u64 {
+        self.memory_bytes / 4 * 3
+    }
+
     pub(in crate::state) fn send_account_bytes(&self) -> u64 {
         send_account_bytes(self.memory_bytes)
     }

@@ -14,7 +14,7 @@ use crate::state::data::partition::PartitionState;
 use crate::state::data::quota::Quota;
 use crate::state::jobs::overview::JobOverview;
 use crate::state::partition::congestion::Congestion;
-use crate::types::{NodeName, PartitionId, Time};
+use crate::types::{NodeName, PartitionId, Time, describe_bytes};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
@@ -117,6 +117,8 @@ pub(crate) struct StateStats {
     #[serde(skip)]
     quota_pressure: Option<String>,
     #[serde(skip)]
+    memory_shortage: Option<String>,
+    #[serde(skip)]
     stall: Option<String>,
 }
 
@@ -151,6 +153,7 @@ impl StateStats {
         let mut stall = store.oldest_departed_stall();
         let mut congestion = Congestion::new(&store.account);
         let mut rollback = None;
+        let mut lasting_bytes = 0;
 
         for (partition, slot) in store.slots() {
             let held = slot.lock();
@@ -159,6 +162,7 @@ impl StateStats {
             stats.held_keys += data.keys().len() as u64;
             stats.held_bytes += data.bytes();
             stats.held_partitions += u64::from(held.grant.is_some() || data.bytes() > 0);
+            lasting_bytes += data.lasting_bytes();
 
             if held.grant.is_none() {
                 continue;
@@ -188,6 +192,7 @@ impl StateStats {
 
         // A large turn, or one of a key with many jobs or messages, is rejected long before its partition is full.
         stats.quota_pressure = stats.quota_pressure.or_else(|| store.quota_rejection_within(SHORTAGE_ALERT_TIME));
+        stats.memory_shortage = describe_memory_shortage(lasting_bytes, store.account.capacity_bytes());
 
         let stall = congestion.describe(stall.map(|stall| stall.description));
 
@@ -203,11 +208,22 @@ impl StateStats {
             capacity_bytes: Some(self.quota_bytes.saturating_mul(self.held_partitions)),
             unable_to_serve,
             quota_pressure: self.quota_pressure,
+            memory_shortage: self.memory_shortage,
             state_stall: self.stall,
             jobs: self.jobs,
             ..Vitals::default()
         }
     }
+}
+
+fn describe_memory_shortage(held_bytes: u64, capacity_bytes: u64) -> Option<String> {
+    (held_bytes > capacity_bytes).then(|| {
+        format!(
+            "the node holds {} of state with its replicas, but its --memory has room for {}",
+            describe_bytes(held_bytes),
+            describe_bytes(capacity_bytes)
+        )
+    })
 }
 
 fn describe_pressure(partition: PartitionId, data: &PartitionState, quota: &Quota, now: Time) -> Option<String> {

@@ -2,6 +2,7 @@
 
 mod rejections;
 mod reserve;
+mod scaling;
 
 use serde_json::json;
 

@@ -6,10 +6,11 @@
 //! `meter` samples resource usage and `degradation` evaluates it. `rules` determines which conditions hold, and `alert`
 //! turns persistent ones into alerts. `reports` stores the reports of all nodes. `activity` computes the rates in a
 //! report, and `history` keeps their sums. All but `meter` are pure, and the node's monitor drives them once a second.
-//! `verdict` judges the ring as a whole.
+//! `verdict` judges the ring as a whole, and `capacity` says how full its state is.
 
 mod activity;
 mod alert;
+mod capacity;
 mod consumer_report;
 mod degradation;
 #[cfg(feature = "http")]
@@ -27,6 +28,9 @@ mod verdict;
 pub(crate) use activity::{ActivityReading, NodeActivity};
 pub use alert::{Alert, AlertKind};
 pub(crate) use alert::{AlertChange, AlertTracker};
+#[cfg(feature = "http")]
+pub(crate) use capacity::RingCapacity;
+pub(crate) use capacity::StateOccupancy;
 pub use consumer_report::ConsumerReport;
 pub use degradation::DEGRADED_ABOVE;
 pub(crate) use degradation::Degradation;

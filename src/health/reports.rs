@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::NodeActivity;
 use super::alert::{ALERT_RETENTION, Alert};
+use super::capacity::StateOccupancy;
 use super::consumer_report::ConsumerReport;
 use super::history::{ActivityHistory, RingSample};
 use super::job_counts::JobCounts;
@@ -43,6 +44,9 @@ pub struct NodeLoad {
     /// The jobs of a stateful node, by operation.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub jobs: BTreeMap<String, JobCounts>,
+    /// `None` for other services than stateful workers, and earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) state: Option<StateOccupancy>,
 }
 
 impl NodeLoad {
@@ -50,7 +54,17 @@ impl NodeLoad {
         let Usage { cpu, memory } = usage;
         let utilisation = usage.utilisation();
 
-        Self { node, cpu, memory, utilisation, degraded, consumer: None, cache: None, jobs: BTreeMap::new() }
+        Self {
+            node,
+            cpu,
+            memory,
+            utilisation,
+            degraded,
+            consumer: None,
+            cache: None,
+            jobs: BTreeMap::new(),
+            state: None,
+        }
     }
 }
 

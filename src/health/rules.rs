@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::alert::AlertKind;
+use super::capacity::StateOccupancy;
 use super::consumer_report::ConsumerReport;
 use super::job_counts::JobCounts;
 use super::missing_nodes::{MemberNames, MissingNodes};
@@ -64,6 +65,8 @@ pub struct Vitals {
     pub(crate) unable_to_serve: Option<String>,
     /// Describes the partition that is closest to its quota of state, if it is nearly full, or a recent rejection.
     pub(crate) quota_pressure: Option<String>,
+    /// How much of their quota the partitions of stateful workers use.
+    pub(crate) state: Option<StateOccupancy>,
     /// Describes the state that the node holds, if that does not fit in its memory.
     pub(crate) memory_shortage: Option<String>,
     /// Why timers or outgoing messages of stateful workers are overdue.

@@ -25,6 +25,7 @@ test("a stateful ring lists, follows and deletes state, and shows a failed worke
   await shows(page, "#occupancy", /^121 keys with state$/);
   await shows(page, "#worker-table", /w1 up 32 w2 up 32/);
   await shows(page, "#durability", /but not a restart of all nodes\. For production: .*give w1 and w2 --data-dir/);
+  await shows(page, "#capacity", /^Capacity: [\d.]+ KiB of [\d.]+ MiB used .*; the fullest partition, \d+, uses /);
   assert.ok(await page.isHidden("#keys"));
 
   await page.click("#state-search button");

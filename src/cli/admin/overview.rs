@@ -20,7 +20,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::status_text;
 use crate::consumer::StreamStatus;
-use crate::health::{Durability, HealthStatus, HealthVerdict, JobCounts, NodeLoad};
+use crate::health::{Durability, HealthStatus, HealthVerdict, JobCounts, NodeLoad, RingCapacity};
 use crate::types::NodeName;
 
 pub(in crate::cli) const STATUS_EXAMPLES: &str = "\
@@ -133,6 +133,9 @@ struct StatusReport<'a> {
     /// The failures that a stateful ring's state survives.
     #[serde(skip_serializing_if = "Option::is_none")]
     durability: Option<Durability>,
+    /// How full a stateful ring is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capacity: Option<RingCapacity>,
     /// By operation.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     jobs: BTreeMap<&'a str, JobCounts>,
@@ -185,6 +188,7 @@ impl<'a> StatusReport<'a> {
             consumer: StreamLag::new(survey),
             stored_stream: survey.stored_stream.as_ref(),
             durability: survey.durability(),
+            capacity: survey.capacity(),
             jobs: jobs::totals(survey),
             reports,
             may_query_nodes: survey.may_query_nodes,
@@ -226,6 +230,9 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
     table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
     if let Some(durability) = &summary.durability {
         table.row(vec!["durability".into(), durability.to_string().into()]);
+    }
+    if let Some(capacity) = &summary.capacity {
+        table.row(vec!["capacity".into(), capacity.to_string().into()]);
     }
     for reservation in summary.reservations {
         table.row(vec!["reserved".into(), describe_reservation(reservation).into()]);

@@ -18,7 +18,7 @@ use crate::consumer::StreamStatus;
 use crate::coord::MemberFacts;
 use crate::health::{
     AlertKind, ConsumerReport, Durability, DurabilityEvidence, Health, HealthEvidence, HealthVerdict, NodeLoad,
-    expected_replicas,
+    RingCapacity, expected_replicas,
 };
 use crate::http::front::queries;
 use crate::state::storage_of;
@@ -173,6 +173,11 @@ impl RingSurvey {
         };
 
         evidence.verdict()
+    }
+
+    /// `None` unless a stateful node has reported.
+    pub(super) fn capacity(&self) -> Option<RingCapacity> {
+        RingCapacity::of(self.current_loads().filter_map(|load| load.state.as_ref()), self.overview.partitions.len())
     }
 
     /// `None` unless the ring has a live stateful node.

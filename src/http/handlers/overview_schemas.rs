@@ -33,6 +33,11 @@ pub(super) fn overview() -> Value {
         "health": object(json!({ "status": { "enum": ["healthy", "degraded", "unavailable"] }, "reasons": strings })),
         "stale": ["string", "null"], "replicas": "integer", "consistency": "string", "on_loss": "string",
         "durability?": object(json!({ "summary": "string", "missing": strings })),
+        "capacity?": object(json!({
+            "used_bytes": "integer", "capacity_bytes": "integer", "quota_bytes": "integer",
+            "quota_set_by": ["string", "null"], "fullest_partition": ["integer", "null"],
+            "fullest_partition_bytes": "integer", "partial": "boolean",
+        })),
         "default_ttl": ["number", "null"], "sliding": "boolean",
         "alerts": objects(json!({
             "name": "string", "node": ["string", "null"], "detail": "string", "hint": "string",

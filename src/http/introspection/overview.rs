@@ -8,7 +8,9 @@ use serde::Serialize;
 
 use super::bodies::to_json;
 use super::ring_health::{RingHealth, is_suspended};
-use crate::health::{Alert, Durability, DurabilityEvidence, HealthReport, HealthVerdict, NodeLoad};
+use crate::health::{
+    Alert, Durability, DurabilityEvidence, HealthReport, HealthVerdict, NodeLoad, RingCapacity, StateOccupancy,
+};
 use crate::http::protocol::rights::{Principal, Rights};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
 use crate::state::storage_of;
@@ -32,6 +34,8 @@ struct OverviewBody<'a> {
     replication: ReplicationSettings,
     #[serde(skip_serializing_if = "Option::is_none")]
     durability: Option<Durability>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capacity: Option<RingCapacity>,
     default_ttl: Option<f64>,
     sliding: bool,
     alerts: &'a [Alert],
@@ -130,6 +134,10 @@ impl<'a> ReportingMember<'a> {
         NodeOverview { member: self.member, cordoned, suspended, load: report.map(|report| &report.load), activity }
     }
 
+    fn occupancy(&self) -> Option<&StateOccupancy> {
+        self.report.as_ref()?.load.state.as_ref()
+    }
+
     fn hot_keys(&self) -> impl Iterator<Item = HotKeyOverview<'_>> {
         let keys = self.report.iter().flat_map(|report| &report.activity).flat_map(|activity| &activity.hot_keys);
         let node = &self.member.node;
@@ -174,6 +182,7 @@ pub(in crate::http) fn overview(
         stale: health.staleness,
         replication: status.rules,
         durability: durability_of(ring, status, &alerts),
+        capacity: RingCapacity::of(members.iter().filter_map(ReportingMember::occupancy), status.partitions.len()),
         default_ttl: config.default_ttl_ms.map(|ms| ms as f64 / 1000.0),
         sliding: config.sliding && config.default_ttl_ms.is_some(),
         alerts: &alerts,

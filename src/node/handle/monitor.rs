@@ -202,6 +202,7 @@ impl Monitor {
             NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
         load.consumer = vitals.consumer.clone().map(ConsumerReport::shortened);
         load.jobs.extend(std::mem::take(&mut vitals.jobs).into_iter().take(REPORTED_JOB_OPERATIONS_MAX));
+        load.state = vitals.state.take();
         load.cache = vitals.capacity_bytes.map(|capacity| (vitals.bytes as f64 / capacity.max(1) as f64).min(1.0));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
             let (AlertChange::Raised(alert, _) | AlertChange::Resolved(alert, _)) = &change;

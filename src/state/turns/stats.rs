@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::store::StateStore;
 use super::transition::TurnKind;
-use crate::health::{JobCounts, Vitals};
+use crate::health::{JobCounts, StateOccupancy, Vitals};
 use crate::state::api::handler::JobLimits;
 use crate::state::data::partition::PartitionState;
 use crate::state::data::quota::Quota;
@@ -115,6 +115,8 @@ pub(crate) struct StateStats {
     #[serde(skip)]
     held_partitions: u64,
     #[serde(skip)]
+    occupancy: StateOccupancy,
+    #[serde(skip)]
     quota_pressure: Option<String>,
     #[serde(skip)]
     memory_shortage: Option<String>,
@@ -133,6 +135,11 @@ impl StateStats {
         let quota = &store.account.quota();
         let mut stats = Self {
             quota_bytes: quota.bytes,
+            occupancy: StateOccupancy {
+                quota_bytes: quota.bytes,
+                quota_set_by: quota.set_by.clone(),
+                ..StateOccupancy::default()
+            },
             calls: read(&counters.calls),
             replays: read(&counters.replays),
             timers_fired: read(&counters.timers_fired),
@@ -187,7 +194,8 @@ impl StateStats {
                 stats.quota_pressure = describe_pressure(partition, data, quota, now).or(stats.quota_pressure);
             }
 
-            stats.fullest_partition_bytes = stats.fullest_partition_bytes.max(used_bytes);
+            stats.occupancy.add_partition(partition, used_bytes);
+            stats.fullest_partition_bytes = stats.occupancy.fullest_partition_bytes;
         }
 
         // A large turn, or one of a key with many jobs or messages, is rejected long before its partition is full.
@@ -207,6 +215,7 @@ impl StateStats {
             owned_entries: self.keys,
             capacity_bytes: Some(self.quota_bytes.saturating_mul(self.held_partitions)),
             unable_to_serve,
+            state: Some(self.occupancy),
             quota_pressure: self.quota_pressure,
             memory_shortage: self.memory_shortage,
             state_stall: self.stall,

@@ -1,8 +1,8 @@
-// The lines on health and durability, the notice about stale data, and the active alerts.
+// The lines on health, durability and capacity, the notice about stale data, and the active alerts.
 
 /** @import { Alert, Overview } from "./types.js" */
 import { byId, h, render } from "./dom.js";
-import { counted, duration } from "./format.js";
+import { bytes, counted, duration, percent } from "./format.js";
 
 const VERDICTS = {
   healthy: { tone: "good", symbol: "✓", label: "Healthy" },
@@ -38,6 +38,7 @@ export function renderHealth(overview, failure, ageSeconds) {
   byId("dashboard").classList.toggle("is-stale", Boolean(stale));
 
   renderDurability(overview?.durability);
+  renderCapacity(overview?.capacity);
 }
 
 /** @param {Overview["durability"]} durability @returns {void} */
@@ -50,6 +51,25 @@ function renderDurability(durability) {
 
   byId("durability").className = missing.length > 0 ? "warn" : "neutral";
   render("durability", h("strong", {}, "Durability: "), `${summary}.`, ...steps);
+}
+
+/** @param {Overview["capacity"]} capacity @returns {void} */
+function renderCapacity(capacity) {
+  byId("capacity").hidden = !capacity;
+  if (!capacity) return;
+
+  const { used_bytes, capacity_bytes, quota_bytes, quota_set_by, fullest_partition } = capacity;
+  const size = `${capacity.partial ? "at least " : ""}${bytes(used_bytes)} of ${bytes(capacity_bytes)}`;
+  const parts = [`${size} used (${percent(used_bytes / capacity_bytes)})`];
+
+  if (fullest_partition !== null) {
+    const share = percent(capacity.fullest_partition_bytes / quota_bytes);
+    parts.push(`the fullest partition, ${fullest_partition}, uses ${share} of its ${bytes(quota_bytes)}`);
+  }
+
+  if (quota_set_by) parts.push(`${quota_set_by} has the smallest quota, which applies to all nodes`);
+
+  render("capacity", h("strong", {}, "Capacity: "), `${parts.join("; ")}.`);
 }
 
 /** @param {Overview} overview @returns {void} */

@@ -11,6 +11,7 @@
  * @property {number} replicas
  * @property {string} consistency
  * @property {{summary: string, missing: string[]}} [durability]
+ * @property {Capacity} [capacity]
  * @property {number | null} default_ttl
  * @property {boolean} sliding
  * @property {Alert[]} alerts
@@ -20,6 +21,17 @@
  */
 
 /** @typedef {{name: string, node: string | null, detail: string, hint: string, raised_seconds_ago: number}} Alert */
+
+/**
+ * @typedef {object} Capacity
+ * @property {number} used_bytes
+ * @property {number} capacity_bytes
+ * @property {number} quota_bytes
+ * @property {string | null} quota_set_by
+ * @property {number | null} fullest_partition
+ * @property {number} fullest_partition_bytes
+ * @property {boolean} partial
+ */
 
 /**
  * @typedef {object} Member

@@ -3,6 +3,7 @@
 mod rejections;
 mod reserve;
 mod scaling;
+mod status;
 
 use serde_json::json;
 

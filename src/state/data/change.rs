@@ -21,6 +21,8 @@ use crate::types::{ErrorCode, PartitionId, Time, Version};
 /// A turn that shrinks its key may exceed the quota by this fraction (1/n) for its reply and messages. Otherwise
 /// callers could not make room in a full partition.
 const SHRINKING_ALLOWANCE_DIVISOR: u64 = 4;
+/// A result's turn always fits if it adds at most this fraction to the size of the job and its result.
+const RESULT_ALLOWANCE_DIVISOR: u64 = 8;
 
 /// A turn whose handler has returned.
 pub(in crate::state) struct FinishedTurn {
@@ -48,6 +50,8 @@ impl FinishedTurn {
 #[derive(Default)]
 struct JobTotals {
     removed_bytes: u64,
+    /// The part of `removed_bytes` for the job whose result the turn handles.
+    handled_bytes: u64,
     added_bytes: u64,
     /// The key's earlier jobs that stay, if the turn starts more.
     kept_bytes: u64,
@@ -184,7 +188,11 @@ impl PlannedChange {
     }
 
     pub(in crate::state) fn fits(&self, partition: &PartitionState, quota_bytes: u64) -> bool {
-        self.excess_bytes(partition, quota_bytes) <= self.usable_reserve_bytes(partition, quota_bytes)
+        // Results are stored whatever the quota, so they can fill the reserve, and only their turns can free it again.
+        let replaces_result = self.growth_bytes() <= self.jobs.handled_bytes / RESULT_ALLOWANCE_DIVISOR;
+
+        replaces_result
+            || self.excess_bytes(partition, quota_bytes) <= self.usable_reserve_bytes(partition, quota_bytes)
     }
 
     fn usable_reserve_bytes(&self, partition: &PartitionState, quota_bytes: u64) -> u64 {
@@ -321,6 +329,10 @@ fn plan_jobs(
         let may_cancel = stored.outcome().is_none() || guard::holds(Guard::CancelDropsResult);
         let is_cancelled = may_cancel && (effects.cancels_jobs || effects.cancelled_jobs.contains(name));
         let is_handled = effects.finished_job.as_ref() == Some(name) && guard::holds(Guard::ResultEndsJob);
+
+        if is_handled {
+            totals.handled_bytes = stored.bytes();
+        }
 
         if started.iter().any(|(job, _)| job.name == *name) {
             totals.removed_bytes += stored.bytes();

@@ -145,6 +145,11 @@ impl JobTable {
         self.bytes
     }
 
+    /// The number of jobs that wait or run.
+    pub(in crate::state) fn unfinished(&self) -> u64 {
+        self.operations.values().map(|jobs| jobs.waiting() + jobs.running).sum()
+    }
+
     /// The part of `bytes` for the jobs that wait or run.
     pub(in crate::state) fn unfinished_bytes(&self) -> u64 {
         self.unfinished_bytes

@@ -42,7 +42,10 @@ impl Quota {
         match &self.set_by {
             None => format!("{alternative}, or raise the state quota on all nodes"),
             Some(node) => {
-                format!("node '{node}' has the smallest quota: raise its --memory or --state-quota, or {alternative}")
+                format!(
+                    "node '{node}' has the smallest quota: raise its --memory or --state-quota, forget it if it is gone, \
+                     or {alternative}"
+                )
             }
         }
     }

@@ -31,17 +31,25 @@ pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
 
 /// Outcomes are stored whatever the quota, so this is what bounds them.
 ///
-/// A job that a turn had room to commit must be able to start. The unfinished jobs therefore do not count, and the
-/// job's key may be the one turn that is larger than the reserve.
-fn has_room_for_attempt(data: &PartitionState, key: &str, quota_bytes: u64) -> bool {
-    let used_bytes = usage_with_progress(data).total_bytes() - data.jobs.unfinished_bytes();
-    let key_bytes = data.keys().get(key).map_or(0, |entry| entry.bytes(key));
+/// A job that a turn had room to commit must be able to start, so the unfinished jobs do not count. But a result's turn
+/// can pass the result on as another job, which needs no room. Beyond a bound, only the jobs that may free it start.
+fn has_room_for_attempt(data: &PartitionState, job: &KeyJob, quota_bytes: u64) -> bool {
+    let unfinished_bytes = data.jobs.unfinished_bytes();
+    let is_large = 2 * job.bytes(None) * data.jobs.unfinished() >= unfinished_bytes;
+    let exempt_bytes = if is_large { unfinished_bytes } else { unfinished_bytes.min(quota_bytes / 2) };
 
-    used_bytes.saturating_sub(quota_bytes) <= reserve_bytes(quota_bytes).max(key_bytes)
+    let used_bytes = usage_with_progress(data).total_bytes() - exempt_bytes;
+    let excess_bytes = used_bytes.saturating_sub(quota_bytes);
+
+    // A key with jobs may be the one turn that is larger than the reserve.
+    let explains_excess =
+        |key: &Arc<str>| data.keys().get(&**key).is_some_and(|entry| entry.bytes(key) >= excess_bytes);
+
+    excess_bytes <= reserve_bytes(quota_bytes) || data.jobs.all().keys().any(|(key, _)| explains_excess(key))
 }
 
-/// Why the partition starts no attempts for the key at present.
-pub(super) fn find_obstacle(held: &HeldPartition, key: &str, quota: &Quota) -> Option<String> {
+/// Why the partition starts no attempt of the job at present.
+pub(super) fn find_obstacle(held: &HeldPartition, job: &KeyJob, quota: &Quota) -> Option<String> {
     let data = &held.data;
     let grant = held.grant.as_ref()?;
 
@@ -49,7 +57,7 @@ pub(super) fn find_obstacle(held: &HeldPartition, key: &str, quota: &Quota) -> O
         return Some("the partition waits for an import to finish".to_owned());
     }
 
-    if !has_room_for_attempt(data, key, quota.bytes) {
+    if !has_room_for_attempt(data, job, quota.bytes) {
         let usage = usage_with_progress(data);
         let partition = grant.partition;
         let remedy = usage.remedy(quota);
@@ -83,7 +91,7 @@ impl JobOverview<'_> {
         match self.limits.get(operation) {
             None => Some(format!(r#"the worker does not list '{operation}' under "jobs""#)),
             Some(0) => Some(format!(r#"the worker's limit for '{operation}' under "jobs" is 0"#)),
-            Some(_) => find_obstacle(self.held, &job.key, self.quota),
+            Some(_) => find_obstacle(self.held, job, self.quota),
         }
     }
 

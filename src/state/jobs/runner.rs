@@ -138,7 +138,7 @@ impl JobRunner {
         limits.get(operation).is_some_and(|limit| running < *limit)
     }
 
-    /// Returns false if the partition can start no job at present.
+    /// Returns false if the queue's next job cannot start at present.
     fn start(self: &Arc<Self>, ring: &Ring, head: &QueueHead, now: Time) -> bool {
         let store = &self.service.executor.store;
         let mut held = store.slot(head.partition).lock();
@@ -149,9 +149,9 @@ impl JobRunner {
         held.data.free_replies(excess_bytes, now);
 
         let next = held.data.jobs.operations().get(&head.operation).and_then(|jobs| jobs.next());
-        let Some((_, (key, _))) = next else { return false };
+        let Some(stored) = next.and_then(|(_, place)| held.data.jobs.all().get(place)) else { return false };
 
-        if find_obstacle(&held, key, &store.account.quota()).is_some() {
+        if find_obstacle(&held, &stored.job, &store.account.quota()).is_some() {
             return false;
         }
 

@@ -150,7 +150,8 @@ impl StateStore {
     pub(super) fn quota_rejection_within(&self, period: Duration) -> Option<String> {
         let (rejected_at, cause) = self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
 
-        (self.clock.now().since(rejected_at) < period).then_some(cause)
+        let age = self.clock.now().since(rejected_at);
+        (age < period).then(|| format!("a turn was recently rejected, with this error: {cause}"))
     }
 
     fn record_quota_rejection(&self, cause: &str, now: Time) {

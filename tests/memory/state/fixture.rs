@@ -94,6 +94,8 @@ struct JobScript {
     result_padding_bytes: usize,
     /// The turn for the result pads the state to this size.
     state_padding_bytes: Option<usize>,
+    /// The turn for the result starts this job, with as much padding as the result has.
+    next: Option<Value>,
 }
 
 impl JobScript {
@@ -252,6 +254,11 @@ impl StateHandler for Scripted {
         let script: JobScript = serde_json::from_slice(result.body()).unwrap();
         if let Some(bytes) = script.state_padding_bytes {
             turn.state_or_default().padding = "x".repeat(bytes);
+        }
+
+        if let Some(mut next) = script.next {
+            next["padding"] = "x".repeat(script.result_padding_bytes).into();
+            turn.start_job("next", JobScript::new_job(&next));
         }
 
         match self.fails_results.load(Ordering::SeqCst) {

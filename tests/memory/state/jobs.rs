@@ -375,6 +375,29 @@ async fn a_job_that_a_send_has_started_beyond_the_reserve_runs_even_at_the_next_
 }
 
 #[tokio::test(start_paused = true)]
+async fn results_that_are_passed_on_to_failing_jobs_stay_near_the_quota_and_drain_afterwards() {
+    const KEYS: usize = 100;
+    const QUOTA_BYTES: usize = 200_000;
+    const RESULT_BYTES: usize = 20_000;
+
+    let fixture = Fixture::new(1);
+    fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES as u64)).await;
+
+    let upload = json!({"operation": "other", "failures": 1, "retry_after_ms": 100_000});
+    let render = json!({"label": "render", "sleep_ms": 1000, "result_padding_bytes": RESULT_BYTES, "next": upload});
+    for key in 0..KEYS {
+        start_job(&fixture, &format!("key-{key}"), "job", render.clone()).await;
+    }
+
+    fixture.ring.advance(SECOND * 90).await;
+    let rendered = fixture.handler.runs("render").len();
+    assert!(rendered <= 2 * QUOTA_BYTES / RESULT_BYTES + WORK_LIMIT, "{rendered} results are stored");
+
+    fixture.ring.advance(SECOND * 1500).await;
+    assert_eq!(results_of(&fixture, &format!("key-{}", KEYS - 1)).await, ["job=1", "next=2"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_partition_whose_sends_have_used_up_the_reserve_still_takes_one_job_at_a_time() {
     let fixture = Fixture::new(1);
     fixture.start_with(&["a"], |service| service.quota(64_000)).await;

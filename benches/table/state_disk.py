@@ -39,7 +39,7 @@ class DiskNode:
         storage = ["--data-dir", str(self.data_dir), "--memory", "16GiB"]
         worker = ["--worker", f"http://127.0.0.1:{self.worker_port}"]
 
-        return self.ground.start(PROGRAM, "sidecar", "--state", *node, *storage, *worker)
+        return self.ground.start(PROGRAM, "sidecar", "--state", "--supervise", "false", *node, *storage, *worker)
 
     def write(self) -> None:
         """Changes the next keys for a second."""
@@ -72,7 +72,7 @@ class DiskNode:
         return number_in(r"(?m)^write_bytes: (\d+)", Path(f"/proc/{self.pid}/io").read_text())
 
     def cold_start_seconds(self) -> float:
-        """From the start of the process until it has loaded its files and serves a key. The files are in the page cache."""
+        """From the start of the process until it serves a key. The files are in the page cache."""
         os.kill(self.pid, signal.SIGKILL)
         os.waitpid(self.pid, 0)
 

@@ -46,7 +46,8 @@ fn objection_among(remaining: &[&NodeName], needed: usize, problems: &LogProblem
 /// the disk.
 pub(super) fn warning(problems: &LogProblems, node: &NodeName) -> Option<Reason> {
     let problem = problems.get(node)?;
-    let message = format!("'{node}' may not start again until its disk is repaired, because {problem}");
+    let message =
+        format!("'{node}' may not save its replicas, or start again, until its disk is repaired, because {problem}");
 
     Some(Reason { code: CODE, message })
 }

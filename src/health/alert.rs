@@ -166,7 +166,10 @@ impl AlertKind {
                 "check the database; until it recovers, writes queue in memory and uncached keys may fail to load"
             }
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
-            Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
+            Self::KeepFailing => {
+                "check free space and permissions of --data-dir, and the limit on open files; add space while the nodes \
+                 run, because a node's files lack the writes since its log failed"
+            }
             Self::UnusedFiles => {
                 "for a directory DIR of unused files: if a cache lacks entries, run 'nats-ring restore DIR'; if \
                  workers' state is missing and at least two nodes have such files, stop all nodes, replace each node's \

@@ -55,14 +55,19 @@ impl RingCapacity {
         let fullest = reports.iter().max_by_key(|report| report.fullest_partition_bytes)?;
         let sum = |field: fn(&StateOccupancy) -> u64| reports.iter().copied().map(field).fold(0, u64::saturating_add);
 
+        // Reports from before and after a move count the same partition twice.
+        let counted = sum(|report| report.partitions);
+        let used_bytes = sum(|report| report.used_bytes);
+        let surplus_bytes = used_bytes / counted.max(1) * counted.saturating_sub(partitions as u64);
+
         Some(Self {
-            used_bytes: sum(|report| report.used_bytes),
+            used_bytes: used_bytes - surplus_bytes,
             capacity_bytes: strictest.quota_bytes.saturating_mul(partitions as u64),
             quota_bytes: strictest.quota_bytes,
             quota_set_by: strictest.quota_set_by.clone(),
             fullest_partition: fullest.fullest_partition,
             fullest_partition_bytes: fullest.fullest_partition_bytes,
-            is_partial: sum(|report| report.partitions) < partitions as u64,
+            is_partial: counted < partitions as u64,
         })
     }
 }
@@ -120,6 +125,13 @@ mod tests {
         assert_eq!(describe(&[report(0, 1024), report(1, 3072)]).unwrap(), whole);
         assert_eq!(describe(&[report(0, 0)]).unwrap(), "at least 0.0 KiB of 8.0 KiB used (0%)");
         assert_eq!(describe(&[]), None);
+    }
+
+    #[test]
+    fn a_partition_that_two_nodes_report_during_its_move_does_not_raise_the_size() {
+        let reports = [report(0, 1024), report(1, 1024), report(1, 1024)];
+
+        assert!(describe(&reports).unwrap().starts_with("2.0 KiB of"));
     }
 
     #[test]

@@ -49,12 +49,17 @@ impl DurabilityEvidence<'_> {
     }
 
     fn summarise(&self) -> String {
-        let has_logs = self.nodes_with(Storage::Memory).is_none() && self.nodes_with_failing_log().is_none();
+        let has_data_dirs = self.nodes_with(Storage::Memory).is_none();
+        let has_logs = has_data_dirs && self.nodes_with_failing_log().is_none();
         let waits_for_files = self.settings.on_loss == OnLoss::Wait;
 
         let summary = match (self.fewest_replicas.min(self.nodes.len()), has_logs, waits_for_files) {
             (0, ..) => return "state may be lost, because some partitions have no serving replica".to_owned(),
             (1, false, _) | (1, _, false) => return "state can be lost if one node crashes".to_owned(),
+            // The alert can be an early warning, and the other nodes' files may suffice.
+            (_, false, _) if has_data_dirs => {
+                return "state survives the loss of a node, but may not survive a restart of all nodes".to_owned();
+            }
             (_, false, _) => return "state survives the loss of a node, but not a restart of all nodes".to_owned(),
             (1, true, true) => "state survives a restart of all nodes, but not the loss of a disk",
             (_, true, false) => {
@@ -91,7 +96,7 @@ impl DurabilityEvidence<'_> {
         }
 
         if let Some(names) = self.nodes_with_failing_log() {
-            missing.push(format!("repair the data directory of {names}, which cannot be written"));
+            missing.push(format!("repair the data directory of {names}, as the alert keep-failing says"));
         }
 
         if let Some(names) = listed(self.older_nodes.iter().copied()) {
@@ -202,11 +207,11 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_log_counts_as_none() {
+    fn a_failing_log_is_not_relied_on() {
         let text = describe(|ring, _, failing_log| ring.alerts = failing_log);
 
         assert!(
-            text.contains("but not a restart of all nodes. For production: repair the data directory of b"),
+            text.contains("may not survive a restart of all nodes. For production: repair the data directory of b"),
             "{text}"
         );
     }

@@ -21,4 +21,5 @@ pub mod routes;
 pub mod scripted;
 pub mod sink;
 pub mod skip;
+pub mod small_disk;
 pub mod traffic;

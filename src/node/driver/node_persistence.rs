@@ -33,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RING_FILE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks whether an operator has removed the files that were moved aside.
 const UNUSED_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between searches for the files of another node name. Nodes that start together have locked theirs by then.
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the lock if this node's name has a live lease. A killed process takes a moment to exit.
@@ -253,6 +254,7 @@ impl NodePersistence {
             self.update_ring_file(dir, agreed, &poller),
             self.follow_loaded_files(dir, &poller),
             self.follow_orphans(dir, agreed.shape.nonce, &poller),
+            self.follow_free_space(dir, &agreed.shape, &poller),
         );
 
         outcome
@@ -370,6 +372,23 @@ impl NodePersistence {
 
         self.alert.set_orphans(None);
         Some(())
+    }
+
+    /// Without a log, nothing is written until the drain, which would find a full disk too late.
+    async fn follow_free_space(&self, dir: &Arc<DataDir>, shape: &RingShape, poller: &MachinePoller) -> Option<()> {
+        if self.wal.is_some() || self.parts.process.is_simulated() {
+            return None;
+        }
+
+        loop {
+            poller.sleep(SPACE_CHECK_INTERVAL).await?;
+
+            let dir = Arc::clone(dir);
+            let shape = shape.clone();
+            let check = self.blocking(move |parts| Ok(data_dir::find_lack_of_room(&dir, parts, &shape)));
+
+            self.alert.set_save_problem(poller.finish(check).await?.unwrap_or_default());
+        }
     }
 
     /// Moves the files found at startup aside, unless the ring has already used or superseded all their replicas.

@@ -98,6 +98,10 @@ impl LocalQueries for QueryContext {
         self.ring().map(|ring| ring.status())
     }
 
+    fn save_problem(&self) -> Option<String> {
+        self.ring()?.inner.persistence_alert.save_problem()
+    }
+
     fn memory_report(&self) -> Option<MemoryReport> {
         let ring = self.ring()?;
         let parts = &ring.inner.parts;

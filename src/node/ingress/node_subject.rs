@@ -453,7 +453,7 @@ impl Ingress {
 
     /// A service without a memory limit responds with its status.
     fn encode_memory_response(&self) -> Option<Bytes> {
-        let log_problem = self.replica_manager.log_problem();
+        let log_problem = self.replica_manager.log_problem().or_else(|| self.queries.save_problem());
 
         match self.queries.memory_report() {
             Some(response) => json(&WithLogProblem { response, log_problem }).ok(),

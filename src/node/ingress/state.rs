@@ -74,6 +74,9 @@ pub(in crate::node) trait LocalQueries: Send + Sync {
     /// `None` if the service has no memory limit.
     fn memory_report(&self) -> Option<MemoryReport>;
 
+    /// Why a node without a write-ahead log could not save its replicas in a drain.
+    fn save_problem(&self) -> Option<String>;
+
     /// Returns `None` while the node is starting or leaving, or has no query handler.
     fn answer(&self, query: &str, payload: &[u8]) -> Option<Result<Bytes, ServiceError>>;
 

@@ -10,6 +10,8 @@ pub(in crate::node) struct PersistenceAlert(Arc<Mutex<Conditions>>);
 #[derive(Debug, Default)]
 struct Conditions {
     log_problem: Option<String>,
+    /// Only without a write-ahead log.
+    save_problem: Option<String>,
     /// The directories of files that were moved aside, oldest first.
     unused: Vec<PathBuf>,
     /// Describes the files that an earlier ring has left under other node names.
@@ -20,9 +22,19 @@ struct Conditions {
 }
 
 impl PersistenceAlert {
-    /// What is wrong with the write-ahead log or its directory.
+    /// What is wrong with the data directory.
     pub(in crate::node) fn get(&self) -> Option<String> {
-        self.conditions().log_problem.clone()
+        let conditions = self.conditions();
+        conditions.log_problem.clone().or_else(|| conditions.save_problem.clone())
+    }
+
+    /// Why a drain could not save the replicas.
+    pub(in crate::node) fn save_problem(&self) -> Option<String> {
+        self.conditions().save_problem.clone()
+    }
+
+    pub(in crate::node) fn set_save_problem(&self, description: Option<String>) {
+        self.conditions().save_problem = description;
     }
 
     pub(super) fn set_log_problem(&self, description: Option<String>) {

@@ -16,7 +16,9 @@ use super::fallback_files;
 use super::files::{DataDir, DataFile, FileKind, at, end_of_logs};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
 use super::loaded::{LoadedFiles, doubtful_incarnations};
+use super::log_budget::DiskUsage;
 use super::log_health::LogInput;
+use super::log_sizes::{SavedSizes, measure};
 use super::reclaim::reclaim;
 use super::replay::replay;
 use super::retained::RetainedReplicas;
@@ -28,7 +30,7 @@ use super::wal::{Wal, WalStart};
 use crate::coord::Lease;
 use crate::node::base::{NodeParts, RingShape, replica_bounds};
 use crate::ring::MetadataBackup;
-use crate::types::{CollectByInsertion, PartitionId, Version};
+use crate::types::{CollectByInsertion, PartitionId, Version, describe_bytes};
 
 const LOAD_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// A node that has restarted takes its partitions back within this time, unless another node has them.
@@ -293,6 +295,19 @@ pub(in crate::node) fn remove_files(dir: &DataDir) -> io::Result<()> {
     }
 
     Ok(())
+}
+
+/// Says why the disk lacks the room for [`save`], if it does.
+pub(in crate::node) fn find_lack_of_room(dir: &DataDir, parts: &NodeParts, shape: &RingShape) -> Option<String> {
+    let DiskUsage { data_bytes, free_bytes, .. } = measure(dir, parts, shape, SavedSizes::default(), 0);
+    let free_bytes = free_bytes?;
+
+    (free_bytes < data_bytes).then(|| {
+        let needed = describe_bytes(data_bytes);
+        let free = describe_bytes(free_bytes);
+
+        format!("a drain needs {needed} in {}, but only {free} are free", dir.folder.display())
+    })
 }
 
 /// Saves the replicas of `incarnation` for the next process, and returns the partitions for which that failed.

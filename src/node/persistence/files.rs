@@ -17,9 +17,6 @@ use super::stamp::{Stamp, WalPosition};
 use crate::node::base::NodeParts;
 use crate::types::{HostClocks, PartitionId};
 
-/// The extensions of the files that a running node replaces or removes.
-const INVENTORY_EXTENSIONS: [&str; 6] = ["copy", "base", "log", "prev", "ring", "usage"];
-
 /// The kinds of numbered files: `<ring>.<node>.<number>.<extension>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileKind {
@@ -305,10 +302,12 @@ impl DataDir {
 
     /// The space that this user can still fill, if the file system says.
     pub(super) fn free_bytes(&self) -> Option<u64> {
-        let space = rustix::fs::fstatvfs(&*self.lock_file()).ok()?;
+        // Only a directory shows its project's quota.
+        let space = rustix::fs::statvfs(&self.folder).ok()?;
+        let free_blocks = if rustix::process::geteuid().is_root() { space.f_bfree } else { space.f_bavail };
 
         // Some virtual file systems report no blocks at all.
-        (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))
+        (space.f_blocks > 0).then(|| free_blocks.saturating_mul(space.f_frsize))
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
@@ -353,9 +352,7 @@ impl DataDir {
         let prefix = format!("{}.", self.prefix);
         let is_covered = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let extension = name.rsplit('.').next().unwrap_or_default();
-
-            name.starts_with(&prefix) && INVENTORY_EXTENSIONS.contains(&extension)
+            name.strip_prefix(&prefix).is_some_and(is_written_by_node)
         };
 
         Ok(paths_in(&self.folder)?.into_iter().filter(is_covered).collect())
@@ -423,6 +420,16 @@ impl DataDir {
         inventory.forget(path);
 
         Ok(())
+    }
+}
+
+/// Whether a running node replaces or removes the file `<ring>.<node>.<suffix>`.
+fn is_written_by_node(suffix: &str) -> bool {
+    match suffix.split_once('.') {
+        Some((number, extension)) => {
+            number.parse::<u64>().is_ok() && ["copy", "base", "log", "prev"].contains(&extension)
+        }
+        None => ["ring", "usage"].contains(&suffix),
     }
 }
 

@@ -43,6 +43,10 @@ fn find_difference(wal: &Wal) -> io::Result<Option<&'static str>> {
         return Ok(None);
     }
 
+    if log.is_none() {
+        wal.seal_paused_logs()?;
+    }
+
     if let Some(log) = log
         && (location == FileLocation::Lost || !wal.has_written_all_of(&log)?)
     {

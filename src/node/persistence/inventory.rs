@@ -33,9 +33,22 @@ struct Fingerprint {
     edges: u64,
 }
 
+/// A snapshot of a file system keeps the inode numbers, so those alone do not identify a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl FileId {
+    fn of(metadata: &Metadata) -> Self {
+        Self { device: metadata.dev(), inode: metadata.ino() }
+    }
+}
+
 #[derive(Debug)]
 struct Entry {
-    inode: u64,
+    id: FileId,
     /// `None` for a log that is still being written.
     fingerprint: Option<Fingerprint>,
 }
@@ -51,13 +64,26 @@ impl Inventory {
         let bytes = metadata.len();
         let fingerprint = Fingerprint { bytes, modified: metadata.modified()?, edges: hash_edges(file, bytes)? };
 
-        self.0.insert(path.to_owned(), Entry { inode: metadata.ino(), fingerprint: Some(fingerprint) });
+        self.0.insert(path.to_owned(), Entry { id: FileId::of(&metadata), fingerprint: Some(fingerprint) });
         Ok(())
     }
 
     /// Records a file that is still being written, and whose content its writer checks.
     pub(super) fn add_growing(&mut self, path: &Path, file: &File) -> io::Result<()> {
-        self.0.insert(path.to_owned(), Entry { inode: file.metadata()?.ino(), fingerprint: None });
+        self.0.insert(path.to_owned(), Entry { id: FileId::of(&file.metadata()?), fingerprint: None });
+        Ok(())
+    }
+
+    /// Records the growing files as complete, because their writer has given them up.
+    pub(super) fn seal_growing(&mut self) -> io::Result<()> {
+        let growing = self.0.iter().filter(|(_, entry)| entry.fingerprint.is_none());
+
+        for path in Vec::from_iter(growing.map(|(path, _)| path.clone())) {
+            if self.provenance(&path)? == Provenance::Own {
+                self.add(&path, &File::open(&path)?)?;
+            }
+        }
+
         Ok(())
     }
 
@@ -78,7 +104,7 @@ impl Inventory {
         };
 
         let is_own = match self.0.get_mut(path) {
-            Some(Entry { inode, .. }) if *inode != metadata.ino() => false,
+            Some(Entry { id, .. }) if *id != FileId::of(&metadata) => false,
             Some(Entry { fingerprint: Some(fingerprint), .. }) => fingerprint.follow(path, &metadata)?,
             Some(Entry { fingerprint: None, .. }) => true,
             None => false,
@@ -188,6 +214,34 @@ mod tests {
 
             assert_eq!(provenance_after(flip)?, Provenance::Foreign, "{offset}");
         }
+
+        Ok(())
+    }
+
+    #[test]
+    fn a_file_with_the_same_inode_number_on_another_device_is_foreign() -> io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let mut inventory = Inventory::default();
+        inventory.add(file.path(), file.as_file())?;
+
+        inventory.0.values_mut().for_each(|entry| entry.id.device += 1);
+        assert_eq!(inventory.provenance(file.path())?, Provenance::Foreign);
+
+        Ok(())
+    }
+
+    #[test]
+    fn a_growing_file_may_change_only_until_it_is_sealed() -> io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let mut inventory = Inventory::default();
+        inventory.add_growing(file.path(), file.as_file())?;
+
+        std::fs::write(file.path(), "records")?;
+        inventory.seal_growing()?;
+        assert_eq!(inventory.provenance(file.path())?, Provenance::Own);
+
+        std::fs::write(file.path(), "an older log")?;
+        assert_eq!(inventory.provenance(file.path())?, Provenance::Foreign);
 
         Ok(())
     }

@@ -78,11 +78,6 @@ impl LogBudget {
         self.round_at_bytes < self.preferred_bytes / 4
     }
 
-    /// Whether a round fits the disk only without logs of this size.
-    pub(super) fn is_blocked_by(&self, log_bytes: u64) -> bool {
-        (1..log_bytes).contains(&self.room_bytes)
-    }
-
     /// The allowance for the logs, which had `initial_bytes` when the round began, once it has saved `done` of `total`
     /// replicas. It rises in steps, so that writers wait often and briefly instead of for the whole round.
     pub(super) fn allowance(&self, initial_bytes: u64, done: usize, total: usize) -> u64 {
@@ -166,13 +161,5 @@ mod tests {
         let allowances = [0, 1, 64].map(|done| budget.allowance(500 * MIB, done, 64));
 
         assert!(500 * MIB < allowances[0] && allowances[0] < allowances[1] && allowances[1] < allowances[2]);
-    }
-
-    #[test]
-    fn logs_block_a_round_only_if_it_would_fit_without_them() {
-        let is_blocked =
-            |log_mib, disk_mib| LogBudget::new(&usage(640, log_mib, Some(disk_mib))).is_blocked_by(log_mib * MIB);
-
-        assert_eq!([is_blocked(100, 2000), is_blocked(100, 740), is_blocked(5, 645)], [false, true, false]);
     }
 }

@@ -210,8 +210,10 @@ impl Condition {
             Self::Syncing => "it does not complete a sync of its log",
             Self::Snapshotting => "it does not complete a snapshot",
             Self::Behind => "its snapshots do not keep up with the writes",
-            Self::Renamed => "the directory was renamed",
-            Self::SpaceShort => "the disk is almost full; it needs room for three times the node's data plus 64 MiB",
+            Self::Renamed => "the directory was renamed: rename it back, or restart the node with the new name",
+            Self::SpaceShort => {
+                "its log still works, but the disk is too small: it needs three times the data plus 64 MiB"
+            }
             Self::RoundPending => "its snapshots are being replaced",
         }
     }
@@ -300,6 +302,6 @@ mod tests {
     fn a_new_name_explains_the_errors_that_it_causes() {
         let health = after([RingFileWritten(Err("not found".into())), Renamed(true)]);
 
-        assert_eq!((health.state(), health.alert().as_deref()), (Working, Some("the directory was renamed")));
+        assert_eq!((health.state(), health.alert().as_deref()), (Working, Some(Condition::Renamed.describe())));
     }
 }

@@ -92,6 +92,11 @@ impl CheckpointRound<'_> {
         self.prepare_directory().inspect_err(|error| self.report(error)).ok()?;
 
         let usage = self.measure();
+
+        // Otherwise each retry would write all the snapshots that do fit.
+        let needed_bytes = usage.largest_replica_bytes.saturating_sub(usage.removed_bytes());
+        self.check_room(needed_bytes).inspect_err(|error| self.report(error)).ok()?;
+
         let budget = LogBudget::new(&usage);
         let total = self.wal.state().recoverable.len();
         let pace =
@@ -143,13 +148,6 @@ impl CheckpointRound<'_> {
         if reclaim(dir)? {
             report_disturbance(self.wal, "another process has added, changed or removed files");
             report_unused(dir, &self.wal.alert);
-        }
-
-        // Logs that have filled the disk would prevent their own replacement. No restart uses them once they have a gap.
-        let usage = self.measure();
-        let is_outdated = self.wal.state().health.is_outdated();
-        if is_outdated && LogBudget::new(&usage).is_blocked_by(usage.log_bytes) {
-            self.wal.remove_outdated_logs()?;
         }
 
         Ok(())
@@ -232,7 +230,7 @@ impl CheckpointRound<'_> {
         // `replay_from`.
         let Some((promised, at)) = (self.position)(partition) else { return Ok(None) };
 
-        self.check_room(partition)?;
+        self.check_room(self.parts.service.held_bytes(partition).unwrap_or(0))?;
 
         let dir = &*self.wal.dir;
         let parts = self.parts;
@@ -272,13 +270,13 @@ impl CheckpointRound<'_> {
     }
 
     /// A snapshot that fills the disk would also stop the log, and with it make all files outdated.
-    fn check_room(&self, partition: PartitionId) -> io::Result<()> {
-        let needed_bytes = self.parts.service.held_bytes(partition).unwrap_or(0) + LOG_ROOM_BYTES;
+    fn check_room(&self, snapshot_bytes: u64) -> io::Result<()> {
+        let needed_bytes = snapshot_bytes + LOG_ROOM_BYTES;
         let is_outdated = self.wal.state().health.is_outdated();
 
         match free_bytes(&self.wal.dir, self.parts) {
             Some(free_bytes) if free_bytes < needed_bytes && !is_outdated => {
-                let message = format!("the disk has no room for a snapshot of partition {partition}");
+                let message = format!("a snapshot needs {needed_bytes} bytes, but the disk has only {free_bytes} free");
                 Err(io::Error::new(io::ErrorKind::StorageFull, message))
             }
             _ => Ok(()),

@@ -702,6 +702,12 @@ impl Wal {
         is_logging
     }
 
+    /// Leaves the logs to the inventory while none is being written. The caller must hold `checkpoint_round`.
+    pub(super) fn seal_paused_logs(&self) -> io::Result<()> {
+        let _flushing = lock(&self.flushing);
+        self.dir.inventory().seal_growing()
+    }
+
     /// Leaves a log that has been flushed for the last time to the inventory.
     fn seal(&self, log: &LogFile) {
         match self.has_written_all_of(log) {
@@ -756,22 +762,6 @@ impl Wal {
 
         // The stamp still marks the files as outdated.
         (!was_outdated || self.sync()).then_some(())
-    }
-
-    /// Pauses the log, and removes all logs once the stamp durably marks the files as outdated.
-    pub(super) fn remove_outdated_logs(&self) -> io::Result<()> {
-        self.pause(&mut self.state(), &io::ErrorKind::StorageFull.into());
-        if !self.write_stamp() {
-            return Err(io::Error::other("cannot write the lock file"));
-        }
-
-        self.dir.lock_file().sync_data()?;
-        tracing::warn!("removing the incomplete write-ahead logs, to make room for new snapshots");
-
-        self.dir.remove(|file| file.kind == FileKind::Log)?;
-        self.state().sizes.older_logs_bytes = 0;
-
-        Ok(())
     }
 
     /// Records the incarnation's lease renewal count.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct WithLogProblem<T> {
     #[serde(flatten)]
     pub(crate) response: T,
-    /// Why the node's log is stalled or failing.
+    /// Why the node's log is stalled or failing or, without a log, why a drain could not save its replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) log_problem: Option<String>,
 }

@@ -85,8 +85,9 @@ impl LossWait {
     /// A wait that ends when an operator accepts the loss.
     #[doc(hidden)]
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
-        let hint =
-            "start those nodes with their files, or run 'nats-ring on-loss accept' to give up their data".to_owned();
+        let hint = "start those nodes with their files, follow the alert unused-files if they run already, or run \
+                    'nats-ring on-loss accept' to give up their data"
+            .to_owned();
         Self { what: LossWaitKind::Acceptance, lost, remaining_seconds: None, hint }
     }
 

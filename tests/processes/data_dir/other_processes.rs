@@ -1,4 +1,4 @@
-//! Other processes touch, replace and remove the files of a running node.
+//! Other processes touch, replace and remove the files of a running node, or fill its disk.
 
 use std::time::SystemTime;
 
@@ -9,10 +9,11 @@ use crate::eventually::eventually;
 const LOG_ONLY: &[&str] = &["--snapshot-interval", "1h"];
 
 #[tokio::test]
-async fn touching_the_files_causes_no_snapshots() {
+async fn touching_the_files_or_adding_unrelated_ones_causes_no_snapshots() {
     let dirs = DataDirs::new();
     stop(&one_node(&dirs, &[]).await).await;
     let _node = dirs.start("a", LOG_ONLY).await;
+    std::fs::write(dirs.data_dir("a").join("cache-platform.a.stderr.log"), "").unwrap();
     let logs = dirs.files("a", ".log");
 
     for _ in 0..3 {
@@ -97,4 +98,26 @@ async fn the_alert_says_that_a_directory_is_gone_if_it_cannot_be_created_again()
         alerts.contains("the directory is gone and cannot be created again").then_some(()).ok_or(alerts)
     })
     .await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_without_a_log_warns_before_a_drain_that_its_disk_has_no_room_for() {
+    let dirs = DataDirs::new();
+    let mount_point = tempfile::tempdir().unwrap();
+    let disk = crate::common::small_disk::SmallDisk::mount(mount_point.path(), 1024 * 1024);
+
+    std::fs::create_dir_all(dirs.data_dir("")).unwrap();
+    std::os::unix::fs::symlink(&disk.path, dirs.data_dir("a")).unwrap();
+    let node = one_node(&dirs, &[]).await;
+    let _other = dirs.start("b", &[]).await;
+
+    disk.fill();
+    wait_for_alert(&node, "keep-failing", true).await;
+
+    let output = dirs.output(&["drain", "b"]).await;
+    assert!(output.contains("drain not started") && output.contains("'a' cannot, because a drain needs"), "{output}");
+
+    disk.free();
+    wait_for_alert(&node, "keep-failing", false).await;
 }

@@ -2,9 +2,8 @@
 //! costs no data.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -15,7 +14,7 @@ use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
 use crate::common::preload;
-use crate::common::skip::skip;
+use crate::common::small_disk::SmallDisk;
 use crate::workers::fixture::{LIMIT, get, shows};
 
 const NODES: [&str; 3] = ["w1", "w2", "w3"];
@@ -24,49 +23,6 @@ const KEYS: usize = 100;
 const STATE_BYTES: usize = 200_000;
 /// Three times the data plus 64 MiB.
 const ADVISED_BYTES: u64 = 3 * (KEYS * STATE_BYTES) as u64 + 64 * MIB;
-
-/// A file system of a fixed size, in a mount namespace that lasts until this is dropped.
-struct SmallDisk {
-    holder: Child,
-    path: PathBuf,
-}
-
-impl SmallDisk {
-    fn mount(folder: &Path, bytes: u64) -> Self {
-        let script = format!(r#"mount -t tmpfs -o size={bytes} disk "$0" && echo mounted && exec cat"#);
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--mount", "sh", "-c", &script]).arg(folder);
-
-        let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut holder = holder.unwrap_or_else(|_| skip("unshare"));
-
-        let mut line = String::new();
-        BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
-
-        let disk = Self { path: format!("/proc/{}/root{}", holder.id(), folder.display()).into(), holder };
-        if line.is_empty() {
-            skip("user namespaces");
-        }
-
-        disk
-    }
-
-    fn fill(&self) {
-        let mut filler = std::fs::File::create(self.path.join("filler")).unwrap();
-        std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
-    }
-
-    fn free(&self) {
-        std::fs::remove_file(self.path.join("filler")).unwrap();
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
-    }
-}
 
 /// A ring at `quorum` whose nodes have a disk each, with the faults of `disk_faults.c`.
 struct DiskRing {
@@ -266,24 +222,33 @@ async fn no_other_node_may_be_stopped_while_a_disk_is_full() {
         assert!(output.contains("'w3' cannot, because its write-ahead log was paused"), "{output}");
     }
 
-    disks.ring.billing.wait_for_line("safe-to-stop w3", "'w3' may not start again").await;
+    disks.ring.billing.wait_for_line("safe-to-stop w3", "'w3' may not save its replicas, or start again").await;
 
     disks.disks["w3"].free();
     disks.ring.billing.wait_for_line("safe-to-stop w1", "w1 can be stopped").await;
 }
 
 #[tokio::test]
-async fn logs_that_leave_no_room_for_snapshots_are_replaced_once_they_are_incomplete() {
+async fn a_full_disk_keeps_its_logs_and_is_complete_again_once_it_has_space() {
     let mut disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
-    disks.write_large_states(1, "first").await;
+    let read_logs = |disks: &DiskRing| {
+        let mut lengths = files_in(&disks.data_dir("w1"), |path| Ok(path.metadata()?.len()));
+        lengths.retain(|name, _| name.ends_with(".log"));
+        lengths
+    };
 
-    // Without snapshots, the log outgrows its allowance and then fills the disk.
+    // Without snapshots, these logs are the only record of the calls, and far larger than a round needs.
     disks.set_fault("w1", "failing-snapshot", true);
-    disks.write_large_states(6, "burst").await;
-    disks.ring.node("w1").wait_log("persistence is paused", LIMIT).await;
+    disks.write_large_states(3, "first").await;
+    let logs = read_logs(&disks);
+
+    disks.disks["w1"].fill();
     disks.write_large_states(1, "last").await;
+    disks.ring.billing.wait_for_line("alerts", ".log: No space left on device").await;
+    assert!(logs.iter().all(|(name, bytes)| read_logs(&disks).get(name) >= Some(bytes)), "{logs:?}");
 
     disks.set_fault("w1", "failing-snapshot", false);
+    disks.disks["w1"].free();
     disks.wait_for_alert("w1", "keep-failing", false).await;
     disks.send_from_16_keys(16).await;
 

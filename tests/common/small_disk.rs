@@ -1,0 +1,50 @@
+//! Disks that a test can really fill. They need Linux with user namespaces.
+
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use super::skip::skip;
+
+/// A file system of a fixed size, in a mount namespace that lasts until this is dropped.
+pub struct SmallDisk {
+    holder: Child,
+    pub path: PathBuf,
+}
+
+impl SmallDisk {
+    pub fn mount(folder: &Path, bytes: u64) -> Self {
+        let script = format!(r#"mount -t tmpfs -o size={bytes} disk "$0" && echo mounted && exec cat"#);
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "sh", "-c", &script]).arg(folder);
+
+        let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut holder = holder.unwrap_or_else(|_| skip("unshare"));
+
+        let mut line = String::new();
+        BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
+
+        let disk = Self { path: format!("/proc/{}/root{}", holder.id(), folder.display()).into(), holder };
+        if line.is_empty() {
+            skip("user namespaces");
+        }
+
+        disk
+    }
+
+    pub fn fill(&self) {
+        let mut filler = std::fs::File::create(self.path.join("filler")).unwrap();
+        std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
+    }
+
+    pub fn free(&self) {
+        std::fs::remove_file(self.path.join("filler")).unwrap();
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = self.holder.kill();
+        let _ = self.holder.wait();
+    }
+}

@@ -224,9 +224,17 @@ impl JobTable {
         StoredJob { job, failures, last_error, hold, due_at, phase, progress: None, progress_changes: 0 }
     }
 
-    /// Marks the operation's next job as running, if that is due.
-    pub(in crate::state) fn start_next(&mut self, operation: &str, now: Time) -> Option<StartedJob> {
-        let (_, place) = self.operations.get(operation)?.next().filter(|(due_at, _)| *due_at <= now)?.clone();
+    /// The operation's jobs that may start, the longest waiting first.
+    pub(in crate::state) fn due(&self, operation: &str, now: Time) -> impl Iterator<Item = &Arc<KeyJob>> {
+        let waiting = self.operations.get(operation).into_iter().flat_map(|jobs| &jobs.waiting);
+        let due = waiting.take_while(move |(due_at, _)| *due_at <= now);
+
+        due.filter_map(|(_, place)| Some(&self.jobs.get(place)?.job))
+    }
+
+    /// Marks a waiting job as running.
+    pub(in crate::state) fn start(&mut self, job: &KeyJob) -> Option<StartedJob> {
+        let place = place_of(job);
         let interrupted = CancellationToken::new();
 
         let phase = JobPhase::Running(interrupted.clone().drop_guard());

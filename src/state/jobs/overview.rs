@@ -35,8 +35,7 @@ pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
 /// can pass the result on as another job, which needs no room. Beyond a bound, only the jobs that may free it start.
 fn has_room_for_attempt(data: &PartitionState, job: &KeyJob, quota_bytes: u64) -> bool {
     let unfinished_bytes = data.jobs.unfinished_bytes();
-    let is_large = 2 * job.bytes(None) * data.jobs.unfinished() >= unfinished_bytes;
-    let exempt_bytes = if is_large { unfinished_bytes } else { unfinished_bytes.min(quota_bytes / 2) };
+    let exempt_bytes = if is_large(data, job) { unfinished_bytes } else { unfinished_bytes.min(quota_bytes / 2) };
 
     let used_bytes = usage_with_progress(data).total_bytes() - exempt_bytes;
     let excess_bytes = used_bytes.saturating_sub(quota_bytes);
@@ -48,8 +47,26 @@ fn has_room_for_attempt(data: &PartitionState, job: &KeyJob, quota_bytes: u64) -
     excess_bytes <= reserve_bytes(quota_bytes) || data.jobs.all().keys().any(|(key, _)| explains_excess(key))
 }
 
+/// Whether the job has at least half the average size of the unfinished ones.
+fn is_large(data: &PartitionState, job: &KeyJob) -> bool {
+    2 * job.bytes(None) * data.jobs.unfinished() >= data.jobs.unfinished_bytes()
+}
+
+/// The operation's job that starts next. A large one passes those that wait for the room that it may free.
+pub(super) fn next_to_start(held: &HeldPartition, operation: &str, quota: &Quota, now: Time) -> Option<Arc<KeyJob>> {
+    let data = &held.data;
+    let first = data.jobs.due(operation, now).next()?;
+
+    let job = match has_room_for_attempt(data, first, quota.bytes) {
+        true => first,
+        false => data.jobs.due(operation, now).find(|job| is_large(data, job))?,
+    };
+
+    find_obstacle(held, job, quota).is_none().then(|| Arc::clone(job))
+}
+
 /// Why the partition starts no attempt of the job at present.
-pub(super) fn find_obstacle(held: &HeldPartition, job: &KeyJob, quota: &Quota) -> Option<String> {
+fn find_obstacle(held: &HeldPartition, job: &KeyJob, quota: &Quota) -> Option<String> {
     let data = &held.data;
     let grant = held.grant.as_ref()?;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::attempt::AttemptTask;
-use super::overview::{find_obstacle, usage_with_progress};
+use super::overview::{next_to_start, usage_with_progress};
 use crate::node::Ring;
 use crate::state::api::handler::JobLimits;
 use crate::state::service::StateService;
@@ -138,7 +138,7 @@ impl JobRunner {
         limits.get(operation).is_some_and(|limit| running < *limit)
     }
 
-    /// Returns false if the queue's next job cannot start at present.
+    /// Returns false if no job of the queue can start at present.
     fn start(self: &Arc<Self>, ring: &Ring, head: &QueueHead, now: Time) -> bool {
         let store = &self.service.executor.store;
         let mut held = store.slot(head.partition).lock();
@@ -148,14 +148,8 @@ impl JobRunner {
         let excess_bytes = usage_with_progress(&held.data).total_bytes().saturating_sub(store.quota_bytes());
         held.data.free_replies(excess_bytes, now);
 
-        let next = held.data.jobs.operations().get(&head.operation).and_then(|jobs| jobs.next());
-        let Some(stored) = next.and_then(|(_, place)| held.data.jobs.all().get(place)) else { return false };
-
-        if find_obstacle(&held, &stored.job, &store.account.quota()).is_some() {
-            return false;
-        }
-
-        let Some(started) = held.data.jobs.start_next(&head.operation, now) else { return false };
+        let Some(job) = next_to_start(&held, &head.operation, &store.account.quota(), now) else { return false };
+        let Some(started) = held.data.jobs.start(&job) else { return false };
         let version = held.data.version();
         drop(held);
 

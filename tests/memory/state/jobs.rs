@@ -376,6 +376,16 @@ async fn a_job_that_a_send_has_started_beyond_the_reserve_runs_even_at_the_next_
 
 #[tokio::test(start_paused = true)]
 async fn results_that_are_passed_on_to_failing_jobs_stay_near_the_quota_and_drain_afterwards() {
+    pass_results_on_to("other").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_jobs_without_room_do_not_block_the_large_jobs_of_their_operation() {
+    pass_results_on_to("work").await;
+}
+
+/// Small jobs of the operation `work` pass large results on to jobs that fail at first.
+async fn pass_results_on_to(operation: &str) {
     const KEYS: usize = 100;
     const QUOTA_BYTES: usize = 200_000;
     const RESULT_BYTES: usize = 20_000;
@@ -383,7 +393,7 @@ async fn results_that_are_passed_on_to_failing_jobs_stay_near_the_quota_and_drai
     let fixture = Fixture::new(1);
     fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES as u64)).await;
 
-    let upload = json!({"operation": "other", "failures": 1, "retry_after_ms": 100_000});
+    let upload = json!({"operation": operation, "failures": 1, "retry_after_ms": 100_000});
     let render = json!({"label": "render", "sleep_ms": 1000, "result_padding_bytes": RESULT_BYTES, "next": upload});
     for key in 0..KEYS {
         start_job(&fixture, &format!("key-{key}"), "job", render.clone()).await;

@@ -227,7 +227,14 @@ impl PlannedChange {
     pub(in crate::state) fn describe_excess(&self, id: PartitionId, usage: QuotaUsage, quota: &Quota) -> String {
         let fits_alone = usage.total_bytes() + self.growth_bytes() <= quota.bytes;
 
-        if fits_alone && self.jobs.kept_bytes > self.unpublished_bytes {
+        if self.stored_bytes() > quota.bytes {
+            format!(
+                "the key would have {} bytes, but partition {id} may only have {}; {}",
+                self.stored_bytes(),
+                quota.bytes,
+                quota.advise("store less under one key")
+            )
+        } else if fits_alone && self.jobs.kept_bytes > self.unpublished_bytes {
             format!(
                 "the key has {} bytes of jobs, which is more than partition {id} has free; {}",
                 self.jobs.kept_bytes,

@@ -148,14 +148,16 @@ impl StateStore {
 
     /// Why the quota last rejected a turn, if it has done so within `period`.
     pub(super) fn quota_rejection_within(&self, period: Duration) -> Option<String> {
-        let (rejected_at, cause) = self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let (rejected_at, description) = self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
 
         let age = self.clock.now().since(rejected_at);
-        (age < period).then(|| format!("a turn was recently rejected, with this error: {cause}"))
+        (age < period).then_some(description)
     }
 
-    fn record_quota_rejection(&self, cause: &str, now: Time) {
-        *self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, cause.to_owned()));
+    fn record_quota_rejection(&self, key: &str, cause: &str, now: Time) {
+        let description = format!("a turn of key '{key:.64}' was recently rejected, with this error: {cause}");
+
+        *self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, description));
     }
 
     fn departed_stalls(&self) -> MutexGuard<'_, Vec<(Stall, Time)>> {
@@ -256,7 +258,7 @@ impl StateStore {
         let commit = held.commit_turn(grant, turn, change, &limits);
         match &commit {
             Err(CommitError::HeldUp(..)) if turn.work_kind().is_some() => self.has_holdups.notify_one(),
-            Err(CommitError::NoQuota(cause, _)) => self.record_quota_rejection(cause, limits.now),
+            Err(CommitError::NoQuota(cause, _)) => self.record_quota_rejection(&turn.key, cause, limits.now),
             _ => {}
         }
 

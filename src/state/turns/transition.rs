@@ -80,7 +80,7 @@ pub(in crate::state) enum TurnKind {
 
 /// A turn between its start and its commit.
 pub(in crate::state) struct OpenTurn {
-    key: Arc<str>,
+    pub(super) key: Arc<str>,
     pub(in crate::state) id: RequestId,
     pub(in crate::state) kind: TurnKind,
 }

@@ -138,12 +138,13 @@ async fn a_rejection_raises_the_alert_for_a_minute_at_any_number_of_partitions()
         let fixture = Fixture::new(partitions);
         fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES)).await;
 
-        assert_fails(fixture.run("key", json!({"padding_bytes": QUOTA_BYTES})).await, "overloaded", "it uses 0 of");
+        let rejected = fixture.run("key", json!({"padding_bytes": QUOTA_BYTES})).await;
+        assert_fails(rejected, "overloaded", "may only have 20000");
         fixture.ring.advance(SECOND * 59).await;
-        assert!(fixture.has_alert("has no room"));
+        assert!(fixture.has_alert("a turn of key 'key' was recently rejected"));
 
         fixture.ring.advance(SECOND * 10).await;
-        assert!(!fixture.has_alert("has no room"));
+        assert!(!fixture.has_alert("was recently rejected"));
     }
 }
 

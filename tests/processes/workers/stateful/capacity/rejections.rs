@@ -46,8 +46,8 @@ async fn a_node_with_less_memory_warns_at_its_start_and_is_named_by_errors_and_a
 async fn a_state_that_exceeds_the_quota_of_an_empty_partition_degrades_the_ring() {
     let ring = StatefulRing::start(1, &format!("{PATIENT} --state-quota 100KB"), SCRIPTED).await;
 
-    assert_error(&store(&ring, "a", 200_000).await, "overloaded", "it uses 0 of its 100000 bytes");
-    ring.billing.wait_for_output("status", &["degraded: alert state-quota", "has no room for 2001"]).await;
+    assert_error(&store(&ring, "a", 200_000).await, "overloaded", "may only have 100000; store less under one key");
+    ring.billing.wait_for_output("status", &["degraded: alert state-quota", "the key would have 2001"]).await;
 }
 
 #[tokio::test]
@@ -62,5 +62,5 @@ async fn a_key_whose_jobs_are_rejected_in_a_half_empty_partition_degrades_the_ri
 
     assert_eq!(start("first", 55_000).await.status, 200);
     assert_error(&start("second", 0).await, "overloaded", "bytes of jobs");
-    ring.billing.wait_for_output("status", &["degraded: alert state-quota", "bytes of jobs"]).await;
+    ring.billing.wait_for_output("status", &["degraded: alert state-quota", "key 'a'", "bytes of jobs"]).await;
 }

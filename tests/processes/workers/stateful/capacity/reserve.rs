@@ -40,7 +40,7 @@ async fn assert_full_queue_drains(webhook_bytes: usize) {
     }
 
     fill_to_the_brim(&ring).await;
-    assert_error(&ring.call("w1", "queue", &webhook).await, "overloaded", "has no room");
+    assert_error(&ring.call("w1", "queue", &webhook).await, "overloaded", "raise the state quota");
 
     std::fs::remove_file(backoff).unwrap();
     eventually(LIMIT, "the queue has drained", || async {

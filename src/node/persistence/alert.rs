@@ -22,7 +22,7 @@ struct Conditions {
 }
 
 impl PersistenceAlert {
-    /// What is wrong with the data directory.
+    /// The problem with the data directory.
     pub(in crate::node) fn get(&self) -> Option<String> {
         let conditions = self.conditions();
         conditions.log_problem.clone().or_else(|| conditions.save_problem.clone())

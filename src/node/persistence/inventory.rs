@@ -15,7 +15,7 @@ const EDGE_BYTES: u64 = 128;
 const CHECKSUM_BYTES: u64 = 8;
 const READ_BYTES: usize = 64 * 1024;
 
-/// Who has written the file at a path.
+/// The origin of the file at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Provenance {
     Own,
@@ -47,7 +47,7 @@ impl FileId {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct KnownFile {
     id: FileId,
     /// `None` for a log that is still being written.
     fingerprint: Option<Fingerprint>,
@@ -55,7 +55,7 @@ struct Entry {
 
 /// See the [module](self).
 #[derive(Debug, Default)]
-pub(super) struct Inventory(BTreeMap<PathBuf, Entry>);
+pub(super) struct Inventory(BTreeMap<PathBuf, KnownFile>);
 
 impl Inventory {
     /// Records a complete file, which must be open for reading.
@@ -64,13 +64,13 @@ impl Inventory {
         let bytes = metadata.len();
         let fingerprint = Fingerprint { bytes, modified: metadata.modified()?, edges: hash_edges(file, bytes)? };
 
-        self.0.insert(path.to_owned(), Entry { id: FileId::of(&metadata), fingerprint: Some(fingerprint) });
+        self.0.insert(path.to_owned(), KnownFile { id: FileId::of(&metadata), fingerprint: Some(fingerprint) });
         Ok(())
     }
 
     /// Records a file that is still being written, and whose content its writer checks.
     pub(super) fn add_growing(&mut self, path: &Path, file: &File) -> io::Result<()> {
-        self.0.insert(path.to_owned(), Entry { id: FileId::of(&file.metadata()?), fingerprint: None });
+        self.0.insert(path.to_owned(), KnownFile { id: FileId::of(&file.metadata()?), fingerprint: None });
         Ok(())
     }
 
@@ -104,9 +104,9 @@ impl Inventory {
         };
 
         let is_own = match self.0.get_mut(path) {
-            Some(Entry { id, .. }) if *id != FileId::of(&metadata) => false,
-            Some(Entry { fingerprint: Some(fingerprint), .. }) => fingerprint.follow(path, &metadata)?,
-            Some(Entry { fingerprint: None, .. }) => true,
+            Some(KnownFile { id, .. }) if *id != FileId::of(&metadata) => false,
+            Some(KnownFile { fingerprint: Some(fingerprint), .. }) => fingerprint.follow(path, &metadata)?,
+            Some(KnownFile { fingerprint: None, .. }) => true,
             None => false,
         };
 

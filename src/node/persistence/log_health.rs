@@ -61,9 +61,9 @@ pub(super) enum LogInput {
     RingFileWritten(Result<(), String>),
 }
 
-/// What inputs leave behind. The first one that applies explains the state.
+/// A lasting effect of an input. The first one that applies explains the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Condition {
+enum LogCondition {
     Outdated,
     Disturbed,
     SnapshotMissing,
@@ -80,7 +80,7 @@ enum Condition {
 #[derive(Debug, Default)]
 pub(super) struct LogHealth {
     /// Each with how long it has lasted.
-    conditions: BTreeMap<Condition, Duration>,
+    conditions: BTreeMap<LogCondition, Duration>,
     /// The last error since a round was completed.
     error: Option<String>,
     ring_file_error: Option<String>,
@@ -90,28 +90,28 @@ impl LogHealth {
     pub(super) fn handle(&mut self, input: LogInput) {
         match input {
             LogInput::Tick => self.conditions.values_mut().for_each(|age| *age += TICK),
-            LogInput::Paused(error) => self.fail(Condition::Outdated, error),
-            LogInput::SyncBegan => self.set(Condition::Syncing, true),
+            LogInput::Paused(error) => self.fail(LogCondition::Outdated, error),
+            LogInput::SyncBegan => self.set(LogCondition::Syncing, true),
             LogInput::SyncEnded { is_stamp_saved } => {
-                self.set(Condition::Syncing, false);
-                self.set(Condition::StampUnsaved, !is_stamp_saved);
+                self.set(LogCondition::Syncing, false);
+                self.set(LogCondition::StampUnsaved, !is_stamp_saved);
             }
-            LogInput::Backlog(is_behind) => self.set(Condition::Behind, is_behind),
-            LogInput::SpaceShort(is_short) => self.set(Condition::SpaceShort, is_short),
-            LogInput::SnapshotBegan => _ = self.conditions.insert(Condition::Snapshotting, Duration::ZERO),
-            LogInput::SnapshotsEnded => self.set(Condition::Snapshotting, false),
-            LogInput::SnapshotFailed(error) => self.fail(Condition::RoundPending, error),
-            LogInput::SnapshotMissing(is_missing) => self.set(Condition::SnapshotMissing, is_missing),
-            LogInput::RoundPending => self.set(Condition::RoundPending, true),
+            LogInput::Backlog(is_behind) => self.set(LogCondition::Behind, is_behind),
+            LogInput::SpaceShort(is_short) => self.set(LogCondition::SpaceShort, is_short),
+            LogInput::SnapshotBegan => _ = self.conditions.insert(LogCondition::Snapshotting, Duration::ZERO),
+            LogInput::SnapshotsEnded => self.set(LogCondition::Snapshotting, false),
+            LogInput::SnapshotFailed(error) => self.fail(LogCondition::RoundPending, error),
+            LogInput::SnapshotMissing(is_missing) => self.set(LogCondition::SnapshotMissing, is_missing),
+            LogInput::RoundPending => self.set(LogCondition::RoundPending, true),
             LogInput::RoundCompleted => self.complete_round(),
-            LogInput::Disturbed => self.set(Condition::Disturbed, true),
-            LogInput::Renamed(is_renamed) => self.set(Condition::Renamed, is_renamed),
+            LogInput::Disturbed => self.set(LogCondition::Disturbed, true),
+            LogInput::Renamed(is_renamed) => self.set(LogCondition::Renamed, is_renamed),
             LogInput::RingFileWritten(result) => self.ring_file_error = result.err(),
         }
     }
 
     /// A condition that holds already keeps its age.
-    fn set(&mut self, condition: Condition, holds: bool) {
+    fn set(&mut self, condition: LogCondition, holds: bool) {
         if holds {
             self.conditions.entry(condition).or_default();
         } else {
@@ -119,36 +119,36 @@ impl LogHealth {
         }
     }
 
-    fn fail(&mut self, condition: Condition, error: String) {
+    fn fail(&mut self, condition: LogCondition, error: String) {
         self.set(condition, true);
         self.error = Some(error);
     }
 
     fn complete_round(&mut self) {
-        self.set(Condition::Outdated, false);
-        self.set(Condition::Disturbed, false);
+        self.set(LogCondition::Outdated, false);
+        self.set(LogCondition::Disturbed, false);
 
-        if !self.has(Condition::SnapshotMissing) {
-            self.set(Condition::RoundPending, false);
+        if !self.has(LogCondition::SnapshotMissing) {
+            self.set(LogCondition::RoundPending, false);
             self.error = None;
         }
     }
 
-    fn has(&self, condition: Condition) -> bool {
+    fn has(&self, condition: LogCondition) -> bool {
         self.conditions.contains_key(&condition)
     }
 
-    fn state_of(&self, condition: Condition, age: Duration) -> LogState {
+    fn state_of(&self, condition: LogCondition, age: Duration) -> LogState {
         match condition {
-            Condition::Outdated | Condition::Disturbed => LogState::Failing,
-            Condition::SnapshotMissing | Condition::StampUnsaved => LogState::Failing,
-            Condition::Syncing if age >= SYNC_TIMEOUT => LogState::Stalled,
-            Condition::Snapshotting if age >= SNAPSHOT_TIMEOUT => LogState::Stalled,
+            LogCondition::Outdated | LogCondition::Disturbed => LogState::Failing,
+            LogCondition::SnapshotMissing | LogCondition::StampUnsaved => LogState::Failing,
+            LogCondition::Syncing if age >= SYNC_TIMEOUT => LogState::Stalled,
+            LogCondition::Snapshotting if age >= SNAPSHOT_TIMEOUT => LogState::Stalled,
             // It is no use waiting for rounds that fail.
-            Condition::Behind if age >= BEHIND_TIMEOUT || self.error.is_some() => LogState::Stalled,
-            Condition::Behind => LogState::Behind,
-            Condition::Syncing | Condition::Snapshotting => LogState::Working,
-            Condition::Renamed | Condition::SpaceShort | Condition::RoundPending => LogState::Working,
+            LogCondition::Behind if age >= BEHIND_TIMEOUT || self.error.is_some() => LogState::Stalled,
+            LogCondition::Behind => LogState::Behind,
+            LogCondition::Syncing | LogCondition::Snapshotting => LogState::Working,
+            LogCondition::Renamed | LogCondition::SpaceShort | LogCondition::RoundPending => LogState::Working,
         }
     }
 
@@ -159,20 +159,20 @@ impl LogHealth {
 
     /// Whether the files lack writes, which the stamp must show.
     pub(super) fn is_outdated(&self) -> bool {
-        self.has(Condition::Outdated)
+        self.has(LogCondition::Outdated)
     }
 
     pub(super) fn is_renamed(&self) -> bool {
-        self.has(Condition::Renamed)
+        self.has(LogCondition::Renamed)
     }
 
     /// Whether a restart could not use the files until a round has replaced them.
     pub(super) fn needs_repair(&self) -> bool {
-        self.has(Condition::Outdated) || self.has(Condition::Disturbed)
+        self.has(LogCondition::Outdated) || self.has(LogCondition::Disturbed)
     }
 
     pub(super) fn needs_round(&self) -> bool {
-        self.needs_repair() || self.has(Condition::RoundPending)
+        self.needs_repair() || self.has(LogCondition::RoundPending)
     }
 
     /// Why nothing can be confirmed as durable. `None` unless the log is stalled or failing.
@@ -185,22 +185,22 @@ impl LogHealth {
         Some(self.cause().map_or_else(|| summary.to_owned(), |cause| format!("{summary} ({cause})")))
     }
 
-    /// What an operator should know, even if the log still works.
+    /// The text for the alert, which may apply even if the log still works.
     pub(super) fn alert(&self) -> Option<String> {
-        let shortage = self.has(Condition::SpaceShort).then(|| Condition::SpaceShort.describe());
+        let shortage = self.has(LogCondition::SpaceShort).then(|| LogCondition::SpaceShort.describe());
 
         self.problem().or_else(|| self.cause().or(shortage).map(str::to_owned))
     }
 
     /// A new name explains any error.
     fn cause(&self) -> Option<&str> {
-        let renaming = self.has(Condition::Renamed).then(|| Condition::Renamed.describe());
+        let renaming = self.has(LogCondition::Renamed).then(|| LogCondition::Renamed.describe());
 
         renaming.or(self.error.as_deref()).or(self.ring_file_error.as_deref())
     }
 }
 
-impl Condition {
+impl LogCondition {
     const fn describe(self) -> &'static str {
         match self {
             Self::Outdated => "its write-ahead log was paused, and is not complete again yet",
@@ -302,6 +302,6 @@ mod tests {
     fn a_new_name_explains_the_errors_that_it_causes() {
         let health = after([RingFileWritten(Err("not found".into())), Renamed(true)]);
 
-        assert_eq!((health.state(), health.alert().as_deref()), (Working, Some(Condition::Renamed.describe())));
+        assert_eq!((health.state(), health.alert().as_deref()), (Working, Some(LogCondition::Renamed.describe())));
     }
 }

@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use super::disk_budget::{DiskBudget, DiskUsage};
 use super::files::{DataDir, DataFile, FileKind, at};
-use super::log_budget::{DiskUsage, LogBudget};
 use crate::node::base::{NodeParts, RingShape};
 
 /// The sizes of the snapshots that the last round has written.
@@ -25,7 +25,7 @@ impl SavedSizes {
     }
 }
 
-/// What decides when the logs are replaced, apart from the length of the current one.
+/// The sizes that decide when the logs are replaced, apart from the length of the current log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LogSizes {
     pub(super) older_logs_bytes: u64,
@@ -51,8 +51,8 @@ impl LogSizes {
         Ok(Self {
             older_logs_bytes: lengths(FileKind::Log)?.into_iter().sum(),
             saved: SavedSizes::of(lengths(FileKind::Checkpoint)?.into_iter()),
-            round_at_bytes: LogBudget::UNLIMITED.round_at_bytes,
-            allowance_bytes: LogBudget::UNLIMITED.limit_bytes,
+            round_at_bytes: DiskBudget::UNLIMITED.round_at_bytes,
+            allowance_bytes: DiskBudget::UNLIMITED.limit_bytes,
             has_changed,
             began_wall_ms,
         })

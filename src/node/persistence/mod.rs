@@ -4,13 +4,14 @@
 //! checkpoints let old logs be removed. Outdated files are rejected, because they could resurrect deleted entries. No
 //! file is removed until something newer has taken its place: `archive`, `loaded` and `reclaim` move the others
 //! aside, and `salvage` reads them for an operator. `orphans` finds the files that were left under another node name.
-//! `log_health`, `log_budget` and `round_schedule` hold the log's rules, without I/O. Start at `data_dir::load`.
+//! `log_health`, `disk_budget` and `round_schedule` hold the log's rules, without I/O. Start at `data_dir::load`.
 
 mod alert;
 mod archive;
 mod checkpoint;
 mod continuity;
 pub(super) mod data_dir;
+mod disk_budget;
 mod durability;
 mod fallback;
 mod fallback_files;
@@ -20,7 +21,6 @@ mod inspection;
 mod inventory;
 pub(super) mod last_write;
 mod loaded;
-mod log_budget;
 mod log_file;
 mod log_health;
 mod log_reader;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::archive::report_unused;
+use super::disk_budget::{DiskBudget, DiskUsage};
 use super::files::{DataFile, FileKind};
 use super::inspection::{inspect, report_disturbance};
-use super::log_budget::{DiskUsage, LogBudget};
 use super::log_health::LogInput;
 use super::log_sizes::{SavedSizes, free_bytes, measure};
 use super::reclaim::reclaim;
@@ -44,7 +44,7 @@ impl CheckpointRound<'_> {
     /// Sets the limits for the logs until the next round, and returns the reasons for that round.
     pub(super) fn plan(&self) -> RoundReasons {
         let usage = self.measure();
-        let budget = LogBudget::new(&usage);
+        let budget = DiskBudget::new(&usage);
 
         self.wal.set_limits(budget.round_at_bytes, budget.limit_bytes);
         self.wal.report(LogInput::SpaceShort(budget.is_space_short()));
@@ -97,7 +97,7 @@ impl CheckpointRound<'_> {
         let needed_bytes = usage.largest_replica_bytes.saturating_sub(usage.removed_bytes());
         self.check_room(needed_bytes).inspect_err(|error| self.report(error)).ok()?;
 
-        let budget = LogBudget::new(&usage);
+        let budget = DiskBudget::new(&usage);
         let total = self.wal.state().recoverable.len();
         let pace =
             |done: usize| self.wal.set_limits(u64::MAX, budget.allowance(usage.log_bytes, done.min(total), total));

@@ -24,7 +24,7 @@ pub enum Outage {
     FailingDisk(DiskFault),
 }
 
-/// What happens to a running node's disk.
+/// A fault of a running node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskFault {
     Full,

@@ -2,7 +2,7 @@
 //!
 //! A round of snapshots begins when the logs are as large as the data, so each change is written about twice. The logs
 //! keep growing during the round, within an *allowance* that rises as the round advances. Snapshots and logs together
-//! stay below three times the data plus 64 MiB, and leave the room that the round needs. Start at `LogBudget::new`.
+//! stay below three times the data plus 64 MiB, and leave the room that the round needs. Start at `DiskBudget::new`.
 
 const MIB: u64 = 1024 * 1024;
 /// Logs of this size are replayed quickly, however little data there is.
@@ -36,7 +36,7 @@ impl DiskUsage {
 
 /// Limits on the total size of the logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct LogBudget {
+pub(super) struct DiskBudget {
     /// A round begins above this size.
     pub(super) round_at_bytes: u64,
     /// Acknowledgements wait above this size.
@@ -47,7 +47,7 @@ pub(super) struct LogBudget {
     preferred_bytes: u64,
 }
 
-impl LogBudget {
+impl DiskBudget {
     pub(super) const UNLIMITED: Self =
         Self { round_at_bytes: u64::MAX, limit_bytes: u64::MAX, room_bytes: u64::MAX, preferred_bytes: 0 };
 
@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn wants_round(usage: DiskUsage) -> bool {
-        LogBudget::new(&usage).wants_round(&usage)
+        DiskBudget::new(&usage).wants_round(&usage)
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
                 for disk_mib in [advised_mib, small_mib] {
                     let largest_replica_bytes = data_mib * MIB / partitions;
                     let usage = DiskUsage { largest_replica_bytes, ..usage(data_mib, 0, Some(disk_mib)) };
-                    let budget = LogBudget::new(&usage);
+                    let budget = DiskBudget::new(&usage);
 
                     let log_bytes = budget.allowance(budget.round_at_bytes, 64, 64);
                     let peak_bytes = usage.data_bytes + largest_replica_bytes + log_bytes;
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn the_allowance_rises_during_a_round_even_if_the_logs_were_too_long_before_it() {
-        let budget = LogBudget::new(&usage(100, 500, None));
+        let budget = DiskBudget::new(&usage(100, 500, None));
         let allowances = [0, 1, 64].map(|done| budget.allowance(500 * MIB, done, 64));
 
         assert!(500 * MIB < allowances[0] && allowances[0] < allowances[1] && allowances[1] < allowances[2]);

@@ -64,6 +64,7 @@ struct JobTotals {
 /// The rows of a change, with its effect on the quota.
 pub(in crate::state) struct PlannedChange {
     pub(in crate::state) rows: Vec<Row>,
+    key: Arc<str>,
     old_key_bytes: u64,
     new_key_bytes: u64,
     /// For the reply and the messages.
@@ -137,6 +138,7 @@ impl PlannedChange {
             finished_send_bytes: effects.finished_send.map(|(_, send)| send.bytes()),
             jobs,
             may_use_reserve,
+            key,
         }
     }
 
@@ -187,12 +189,19 @@ impl PlannedChange {
         self.old_key_bytes + self.jobs.removed_bytes
     }
 
-    pub(in crate::state) fn fits(&self, partition: &PartitionState, quota_bytes: u64) -> bool {
-        // Results are stored whatever the quota, so they can fill the reserve, and only their turns can free it again.
-        let replaces_result = self.growth_bytes() <= self.jobs.handled_bytes / RESULT_ALLOWANCE_DIVISOR;
+    pub(in crate::state) fn fits(&self, partition: &PartitionState, quota_bytes: u64, now: Time) -> bool {
+        self.excess_bytes(partition, quota_bytes) <= self.usable_reserve_bytes(partition, quota_bytes)
+            || self.replaces_result(partition, now)
+    }
 
-        replaces_result
-            || self.excess_bytes(partition, quota_bytes) <= self.usable_reserve_bytes(partition, quota_bytes)
+    /// Results are stored whatever the quota, so they can fill the reserve, and only their turns can free it again. For
+    /// that, a leading key may also have to start larger jobs.
+    fn replaces_result(&self, partition: &PartitionState, now: Time) -> bool {
+        let allowance_bytes = self.jobs.handled_bytes / RESULT_ALLOWANCE_DIVISOR;
+        let is_leading = || self.jobs.handled_bytes > 0 && partition.jobs.leading_keys(now).contains(&&self.key);
+
+        self.growth_bytes() <= allowance_bytes
+            || (self.growth_bytes() <= allowance_bytes + self.jobs.added_bytes && is_leading())
     }
 
     fn usable_reserve_bytes(&self, partition: &PartitionState, quota_bytes: u64) -> u64 {

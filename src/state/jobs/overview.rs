@@ -32,12 +32,22 @@ pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
 /// Outcomes are stored whatever the quota, so this is what bounds them.
 ///
 /// A job that a turn had room to commit must be able to start, so the unfinished jobs do not count. But a result's turn
-/// can pass the result on as another job, which needs no room. Beyond a bound, only the jobs that may free it start.
-fn has_room_for_attempt(data: &PartitionState, job: &KeyJob, quota_bytes: u64) -> bool {
-    let unfinished_bytes = data.jobs.unfinished_bytes();
-    let exempt_bytes = if is_large(data, job) { unfinished_bytes } else { unfinished_bytes.min(quota_bytes / 2) };
+/// can pass the result on as another job, which needs no room. Beyond a bound, only the leading keys continue.
+fn has_room_for_attempt(data: &PartitionState, key: &Arc<str>, quota_bytes: u64, now: Time) -> bool {
+    let used_bytes = usage_with_progress(data).total_bytes();
+    let exempt_bytes = data.jobs.unfinished_bytes().min(quota_bytes / 2);
+    if is_within_reserve(data, used_bytes - exempt_bytes, quota_bytes) {
+        return true;
+    }
 
-    let used_bytes = usage_with_progress(data).total_bytes() - exempt_bytes;
+    let leading_keys = data.jobs.leading_keys(now);
+    let finished = leading_keys.iter().flat_map(|key| data.jobs.of_key(key)).filter(|job| job.outcome().is_some());
+    let result_bytes: u64 = finished.map(StoredJob::bytes).sum();
+
+    leading_keys.contains(&key) && is_within_reserve(data, used_bytes - data.jobs.bytes() + result_bytes, quota_bytes)
+}
+
+fn is_within_reserve(data: &PartitionState, used_bytes: u64, quota_bytes: u64) -> bool {
     let excess_bytes = used_bytes.saturating_sub(quota_bytes);
 
     // A key with jobs may be the one turn that is larger than the reserve.
@@ -47,26 +57,23 @@ fn has_room_for_attempt(data: &PartitionState, job: &KeyJob, quota_bytes: u64) -
     excess_bytes <= reserve_bytes(quota_bytes) || data.jobs.all().keys().any(|(key, _)| explains_excess(key))
 }
 
-/// Whether the job has at least half the average size of the unfinished ones.
-fn is_large(data: &PartitionState, job: &KeyJob) -> bool {
-    2 * job.bytes(None) * data.jobs.unfinished() >= data.jobs.unfinished_bytes()
-}
-
-/// The operation's job that starts next. A large one passes those that wait for the room that it may free.
+/// The operation's job that starts next. Those of the leading keys pass the jobs that wait for room.
 pub(super) fn next_to_start(held: &HeldPartition, operation: &str, quota: &Quota, now: Time) -> Option<Arc<KeyJob>> {
-    let data = &held.data;
-    let first = data.jobs.due(operation, now).next()?;
+    let jobs = &held.data.jobs;
+    let mut job = jobs.first_due(operation, now)?;
 
-    let job = match has_room_for_attempt(data, first, quota.bytes) {
-        true => first,
-        false => data.jobs.due(operation, now).find(|job| is_large(data, job))?,
-    };
+    if !has_room_for_attempt(&held.data, &job.key, quota.bytes, now) {
+        let leading_keys = jobs.leading_keys(now);
+        let mut candidates = leading_keys.into_iter().flat_map(|key| jobs.of_key(key));
 
-    find_obstacle(held, job, quota).is_none().then(|| Arc::clone(job))
+        job = &candidates.find(|stored| stored.is_due(now) && *stored.job.spec.operation == *operation)?.job;
+    }
+
+    find_obstacle(held, &job.key, quota, now).is_none().then(|| Arc::clone(job))
 }
 
-/// Why the partition starts no attempt of the job at present.
-fn find_obstacle(held: &HeldPartition, job: &KeyJob, quota: &Quota) -> Option<String> {
+/// Why the partition starts no attempts for the key at present.
+fn find_obstacle(held: &HeldPartition, key: &Arc<str>, quota: &Quota, now: Time) -> Option<String> {
     let data = &held.data;
     let grant = held.grant.as_ref()?;
 
@@ -74,7 +81,7 @@ fn find_obstacle(held: &HeldPartition, job: &KeyJob, quota: &Quota) -> Option<St
         return Some("the partition waits for an import to finish".to_owned());
     }
 
-    if !has_room_for_attempt(data, job, quota.bytes) {
+    if !has_room_for_attempt(data, key, quota.bytes, now) {
         let usage = usage_with_progress(data);
         let partition = grant.partition;
         let remedy = usage.remedy(quota);
@@ -108,7 +115,7 @@ impl JobOverview<'_> {
         match self.limits.get(operation) {
             None => Some(format!(r#"the worker does not list '{operation}' under "jobs""#)),
             Some(0) => Some(format!(r#"the worker's limit for '{operation}' under "jobs" is 0"#)),
-            Some(_) => find_obstacle(self.held, job, self.quota),
+            Some(_) => find_obstacle(self.held, &job.key, self.quota, self.now),
         }
     }
 

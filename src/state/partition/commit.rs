@@ -106,7 +106,7 @@ impl HeldPartition {
         let excess_bytes = change.excess_bytes(&self.data, quota_bytes);
         self.data.free_replies(excess_bytes, limits.now);
 
-        if !change.fits(&self.data, quota_bytes) {
+        if !change.fits(&self.data, quota_bytes, limits.now) {
             let cause = change.describe_excess(grant.partition, self.data.usage(), &limits.account.quota());
             return Err(CommitError::NoQuota(cause, change.needed_bytes(quota_bytes)));
         }

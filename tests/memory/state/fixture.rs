@@ -96,6 +96,8 @@ struct JobScript {
     state_padding_bytes: Option<usize>,
     /// The turn for the result starts this job, with as much padding as the result has.
     next: Option<Value>,
+    /// That turn also starts a copy of the next job.
+    has_second_next: bool,
 }
 
 impl JobScript {
@@ -259,6 +261,10 @@ impl StateHandler for Scripted {
         if let Some(mut next) = script.next {
             next["padding"] = "x".repeat(script.result_padding_bytes).into();
             turn.start_job("next", JobScript::new_job(&next));
+
+            if script.has_second_next {
+                turn.start_job("second", JobScript::new_job(&next));
+            }
         }
 
         match self.fails_results.load(Ordering::SeqCst) {

@@ -408,6 +408,59 @@ async fn pass_results_on_to(operation: &str) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn results_that_each_start_two_jobs_of_their_size_drain() {
+    const KEYS: usize = 60;
+
+    let fixture = Fixture::new(1);
+    fixture.start_with(&["a"], |service| service.quota(200_000)).await;
+
+    let store = json!({"operation": "other", "sleep_ms": 200});
+    let fetch = json!({
+        "operation": "other", "sleep_ms": 1000, "result_padding_bytes": 10_000, "next": store, "has_second_next": true,
+    });
+    for key in 0..KEYS {
+        start_job(&fixture, &format!("key-{key}"), "job", fetch.clone()).await;
+    }
+
+    fixture.ring.advance(SECOND * 600).await;
+    for key in 0..KEYS {
+        assert_eq!(results_of(&fixture, &format!("key-{key}")).await.len(), 3, "key-{key}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn chains_whose_results_grow_stay_near_the_quota_and_drain() {
+    const KEYS: usize = 40;
+    const STEPS: usize = 15;
+    const QUOTA_BYTES: usize = 200_000;
+
+    let fixture = Fixture::new(1);
+    fixture.start_with(&["a"], |service| service.quota(QUOTA_BYTES as u64)).await;
+
+    // Each result is a tenth larger than the one before, so that all keys together would need 3.6 times the quota.
+    let result_bytes = |step: usize| (4000.0 * 1.1_f64.powi(step as i32)) as usize;
+    let chain = (0..=STEPS).rev().fold(Value::Null, |next, step| {
+        json!({"label": step.to_string(), "sleep_ms": 1000, "result_padding_bytes": result_bytes(step), "next": next})
+    });
+    for key in 0..KEYS {
+        start_job(&fixture, &format!("key-{key}"), "job", chain.clone()).await;
+    }
+
+    // A key whose step has started holds at least the result of the step before.
+    let started = |step: usize| fixture.handler.runs(&step.to_string()).len();
+    let held_bytes = || (1..STEPS).map(|step| (started(step) - started(step + 1)) * result_bytes(step - 1)).sum();
+
+    for _ in 0..600 {
+        fixture.ring.advance(SECOND).await;
+
+        let held_bytes: usize = held_bytes();
+        assert!(held_bytes <= 2 * QUOTA_BYTES, "{held_bytes} bytes");
+    }
+
+    assert_eq!(started(STEPS), KEYS);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_partition_whose_sends_have_used_up_the_reserve_still_takes_one_job_at_a_time() {
     let fixture = Fixture::new(1);
     fixture.start_with(&["a"], |service| service.quota(64_000)).await;

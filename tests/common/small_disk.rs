@@ -6,6 +6,8 @@ use std::process::{Child, Command, Stdio};
 
 use super::skip::skip;
 
+const INODES: u64 = 10_000;
+
 /// A file system of a fixed size, in a mount namespace that lasts until this is dropped.
 pub struct SmallDisk {
     holder: Child,
@@ -14,7 +16,8 @@ pub struct SmallDisk {
 
 impl SmallDisk {
     pub fn mount(folder: &Path, bytes: u64) -> Self {
-        let script = format!(r#"mount -t tmpfs -o size={bytes} disk "$0" && echo mounted && exec cat"#);
+        let script =
+            format!(r#"mount -t tmpfs -o size={bytes},nr_inodes={INODES} disk "$0" && echo mounted && exec cat"#);
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "--mount", "sh", "-c", &script]).arg(folder);
 
@@ -35,6 +38,17 @@ impl SmallDisk {
     pub fn fill(&self) {
         let mut filler = std::fs::File::create(self.path.join("filler")).unwrap();
         std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
+    }
+
+    pub fn free_only(&self, bytes: u64) {
+        let filler = std::fs::File::options().write(true).open(self.path.join("filler")).unwrap();
+        filler.set_len(filler.metadata().unwrap().len() - bytes).unwrap();
+    }
+
+    /// Creates empty files until no inode is left.
+    pub fn use_all_inodes(&self) {
+        let create = |number: u64| std::fs::File::create(self.path.join(format!("filler-{number}")));
+        assert!((0..2 * INODES).any(|number| create(number).is_err()));
     }
 
     pub fn free(&self) {

@@ -385,7 +385,7 @@ impl NodePersistence {
 
             let dir = Arc::clone(dir);
             let shape = shape.clone();
-            let check = self.blocking(move |parts| Ok(data_dir::find_lack_of_room(&dir, parts, &shape)));
+            let check = self.blocking(move |parts| Ok(data_dir::find_save_problem(&dir, parts, &shape)));
 
             self.alert.set_save_problem(poller.finish(check).await?.unwrap_or_default());
         }

@@ -73,11 +73,11 @@ pub(in crate::node) async fn write_checkpoints(
         let work = move || {
             let _round = lock(&wal.checkpoint_round);
 
+            let round =
+                CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape, is_last: false };
+
             wal.report(LogInput::SnapshotBegan);
-            run_pass(
-                &CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape },
-                &mut timers,
-            );
+            run_pass(&round, &mut timers);
             wal.report(LogInput::SnapshotsEnded);
 
             timers
@@ -95,7 +95,7 @@ struct Timers {
 
 /// Does all the work that is due. Blocks.
 fn run_pass(round: &CheckpointRound<'_>, timers: &mut Timers) {
-    let CheckpointRound { wal, position, parts, shape } = *round;
+    let CheckpointRound { wal, position, parts, shape, .. } = *round;
     let now = parts.clock.now();
 
     if now >= timers.next_inspection_at {
@@ -138,7 +138,7 @@ impl Wal {
             Some((follower.promised(), follower.at()?))
         };
 
-        let round = CheckpointRound { wal: self, position: &position, parts, shape };
+        let round = CheckpointRound { wal: self, position: &position, parts, shape, is_last: true };
         let unsaved = round.checkpoint_new();
 
         let is_logging = self.sync();

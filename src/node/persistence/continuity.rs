@@ -23,7 +23,7 @@ pub(super) struct CheckpointStart {
 pub(super) struct Continuity {
     starts: BTreeSet<CheckpointStart>,
     /// Checkpoints whose position lies inside a record, so that they were made for other logs.
-    misplaced: BTreeSet<CheckpointStart>,
+    pub(super) misplaced: BTreeSet<CheckpointStart>,
     /// The partitions that have a checkpoint, or a record that explains why they need none.
     pub(super) known: BTreeSet<PartitionId>,
     /// The other partitions that have logged writes.

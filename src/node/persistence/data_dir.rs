@@ -297,8 +297,15 @@ pub(in crate::node) fn remove_files(dir: &DataDir) -> io::Result<()> {
     Ok(())
 }
 
-/// Says why the disk lacks the room for [`save`], if it does.
-pub(in crate::node) fn find_lack_of_room(dir: &DataDir, parts: &NodeParts, shape: &RingShape) -> Option<String> {
+/// Says why [`save`] would fail, if the file system shows that.
+pub(in crate::node) fn find_save_problem(dir: &DataDir, parts: &NodeParts, shape: &RingShape) -> Option<String> {
+    let folder = dir.folder.display();
+    let file_count = shape.partitions.ids().filter_map(|partition| parts.service.held_bytes(partition)).count();
+
+    if let Err(error) = dir.check_writable(file_count as u64) {
+        return Some(format!("a drain could not create its files in {folder}: {error}"));
+    }
+
     let DiskUsage { data_bytes, free_bytes, .. } = measure(dir, parts, shape, SavedSizes::default(), 0);
     let free_bytes = free_bytes?;
 
@@ -306,7 +313,9 @@ pub(in crate::node) fn find_lack_of_room(dir: &DataDir, parts: &NodeParts, shape
         let needed = describe_bytes(data_bytes);
         let free = describe_bytes(free_bytes);
 
-        format!("a drain needs {needed} in {}, but only {free} are free", dir.folder.display())
+        format!(
+            "a drain needs {needed} in {folder}, beside any files that the node has loaded, but only {free} are free"
+        )
     })
 }
 

@@ -303,11 +303,30 @@ impl DataDir {
     /// The space that this user can still fill, if the file system says.
     pub(super) fn free_bytes(&self) -> Option<u64> {
         // Only a directory shows its project's quota.
-        let space = rustix::fs::statvfs(&self.folder).ok()?;
+        let space = rustix::fs::statvfs(self.existing_folder()).ok()?;
         let free_blocks = if rustix::process::geteuid().is_root() { space.f_bfree } else { space.f_bavail };
 
         // Some virtual file systems report no blocks at all.
         (space.f_blocks > 0).then(|| free_blocks.saturating_mul(space.f_frsize))
+    }
+
+    /// Fails if this user could not create that many files. Writes nothing.
+    pub(super) fn check_writable(&self, file_count: u64) -> io::Result<()> {
+        let folder = self.existing_folder();
+        rustix::fs::access(folder, rustix::fs::Access::WRITE_OK)?;
+
+        // A file system that allocates inodes on demand reports none.
+        let space = rustix::fs::statvfs(folder)?;
+        if space.f_files > 0 && space.f_favail < file_count {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "the file system has too few free inodes"));
+        }
+
+        Ok(())
+    }
+
+    /// The directory or, if that was removed, the one in which it would be created again.
+    fn existing_folder(&self) -> &Path {
+        self.folder.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."))
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {

@@ -26,6 +26,7 @@ mod log_health;
 mod log_reader;
 mod log_sizes;
 mod orphans;
+mod pauses;
 mod rebooted;
 mod reclaim;
 mod replay;

@@ -12,6 +12,7 @@ use super::files::{DataFile, FileKind, at, data_files_in, file_prefix};
 use super::freshness::{Freshness, RecoveredState};
 use super::log_file::MAGIC;
 use super::log_reader::{LogError, LogReader, LoggedRecord};
+use super::pauses::Pauses;
 use super::snapshot::SnapshotReader;
 use super::stamp::{Stamp, WalPosition};
 use super::wal::{WalHeader, WalRecord};
@@ -30,6 +31,7 @@ struct Replay<'a> {
     continuity: &'a mut Continuity,
     /// The replicas recovered so far, each with the position from which log records apply to it.
     replicas: BTreeMap<PartitionId, (Follower, WalPosition)>,
+    pauses: Pauses,
     /// The result so far.
     recovered: RecoveredState,
     /// Part of the log is missing, and it is not known which partitions the lost writes concerned.
@@ -65,6 +67,7 @@ pub(super) fn replay(
         salvaged,
         continuity,
         replicas: BTreeMap::new(),
+        pauses: Pauses::default(),
         recovered: RecoveredState::default(),
         has_gap: false,
         ends_corrupt: false,
@@ -147,8 +150,19 @@ impl Replay<'_> {
             self.replicas.get(&start.partition).is_some_and(|(_, replay_from)| *replay_from == start.position)
         };
 
-        let not_continued: Vec<CheckpointStart> = self.continuity.not_continued().filter(is_in_use).collect();
-        for CheckpointStart { partition, .. } in not_continued {
+        let lacks_records = |start: &CheckpointStart| {
+            !self.pauses.was_interrupted(start.partition) || self.continuity.misplaced.contains(start)
+        };
+
+        let not_continued = self.continuity.not_continued().filter(is_in_use).filter(lacks_records);
+        let mut not_continued = BTreeSet::from_iter(not_continued.map(|start| start.partition));
+
+        // The stamp of files that were moved aside names no incarnation, so an operator has put these back.
+        if !self.stamp.incarnation.is_nil() {
+            not_continued.extend(self.pauses.interrupted());
+        }
+
+        for partition in not_continued {
             tracing::warn!(%partition, "snapshot ignored: the write-ahead log does not continue it");
             self.reject_as_damaged(partition);
         }
@@ -274,6 +288,8 @@ impl Replay<'_> {
                 let is_first_unresolved = self.header.is_none() || self.recovered.lacks_first_log;
                 self.recovered.lacks_first_log = is_first_unresolved && header.previous_end.is_some();
                 self.recovered.first_log_wall_ms.get_or_insert(header.wall_ms);
+
+                self.follow_pauses(log_position, &header);
                 self.header = Some(header);
             }
             _ if !self.is_of_this_ring() => {}
@@ -294,11 +310,28 @@ impl Replay<'_> {
                     self.replicas.get(&partition).is_none_or(|(_, replay_from)| *replay_from <= log_position);
                 if is_newer && self.is_wanted(partition) {
                     self.reader.service.clear(partition);
+                    self.pauses.forget(partition);
+
                     let follower = Follower::restored(promised, version, self.reader.bounds);
                     self.replicas.insert(partition, (follower, log_position));
                 }
             }
         }
+    }
+
+    /// A salvage takes every write that it can read, even across a pause.
+    fn follow_pauses(&mut self, log_position: WalPosition, header: &WalHeader) {
+        self.pauses.add_header(header.generation);
+
+        let continues_no_log = log_position.bytes == MAGIC.len() as u64 && header.previous_end.is_none();
+        if !continues_no_log || self.salvaged.is_some() {
+            return;
+        }
+
+        let earlier_logs = self.first_log..log_position.log;
+        let earlier = self.replicas.iter().filter(|(_, (_, replay_from))| earlier_logs.contains(&replay_from.log));
+
+        self.pauses.add_pause(header.generation, earlier.map(|(partition, _)| *partition));
     }
 
     fn is_of_this_ring(&self) -> bool {
@@ -307,6 +340,7 @@ impl Replay<'_> {
 
     fn reject(&mut self, partition: PartitionId) {
         self.replicas.remove(&partition);
+        self.pauses.forget(partition);
         self.recovered.rejected.push(partition);
     }
 
@@ -316,6 +350,10 @@ impl Replay<'_> {
     }
 
     fn apply_changes(&mut self, log_position: WalPosition, partition: PartitionId, mut changes: Vec<ReplicatedChange>) {
+        if self.pauses.interrupted().contains(&partition) {
+            return;
+        }
+
         let Some((follower, _)) =
             self.replicas.get_mut(&partition).filter(|(_, replay_from)| *replay_from <= log_position)
         else {

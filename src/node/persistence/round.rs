@@ -30,6 +30,8 @@ pub(super) struct CheckpointRound<'a> {
     pub(super) position: &'a dyn Fn(PartitionId) -> Option<(Epoch, Version)>,
     pub(super) parts: &'a NodeParts,
     pub(super) shape: &'a RingShape,
+    /// Whether the node is stopping, so that no later round can repair the files.
+    pub(super) is_last: bool,
 }
 
 /// The outcome of checkpointing several partitions.
@@ -269,13 +271,14 @@ impl CheckpointRound<'_> {
         Ok(Some(bytes))
     }
 
-    /// A snapshot that fills the disk would also stop the log, and with it make all files outdated.
+    /// A snapshot that fills the disk would also stop the log, and with it make all files outdated. The last round
+    /// tries in any case if they are outdated already, because a snapshot can be smaller than its replica.
     fn check_room(&self, snapshot_bytes: u64) -> io::Result<()> {
         let needed_bytes = snapshot_bytes + LOG_ROOM_BYTES;
-        let is_outdated = self.wal.state().health.is_outdated();
+        let is_last_chance = self.is_last && self.wal.state().health.is_outdated();
 
         match free_bytes(&self.wal.dir, self.parts) {
-            Some(free_bytes) if free_bytes < needed_bytes && !is_outdated => {
+            Some(free_bytes) if free_bytes < needed_bytes && !is_last_chance => {
                 let message = format!("a snapshot needs {needed_bytes} bytes, but the disk has only {free_bytes} free");
                 Err(io::Error::new(io::ErrorKind::StorageFull, message))
             }

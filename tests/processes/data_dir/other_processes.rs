@@ -121,3 +121,25 @@ async fn a_node_without_a_log_warns_before_a_drain_that_its_disk_has_no_room_for
     disk.free();
     wait_for_alert(&node, "keep-failing", false).await;
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_without_a_log_warns_of_a_full_disk_below_a_removed_directory_and_of_a_lack_of_inodes() {
+    let dirs = DataDirs::new();
+    let mount_point = tempfile::tempdir().unwrap();
+    let disk = crate::common::small_disk::SmallDisk::mount(mount_point.path(), 1024 * 1024);
+
+    let _ = std::fs::remove_dir(dirs.data_dir(""));
+    std::os::unix::fs::symlink(&disk.path, dirs.data_dir("a").parent().unwrap()).unwrap();
+    let node = one_node(&dirs, &[]).await;
+
+    std::fs::remove_dir_all(dirs.data_dir("a")).unwrap();
+    disk.fill();
+    wait_for_alert(&node, "keep-failing", true).await;
+
+    disk.free();
+    wait_for_alert(&node, "keep-failing", false).await;
+
+    disk.use_all_inodes();
+    wait_for_alert(&node, "keep-failing", true).await;
+}

@@ -15,7 +15,7 @@ use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
 use crate::common::preload;
 use crate::common::small_disk::SmallDisk;
-use crate::workers::fixture::{LIMIT, get, shows};
+use crate::workers::fixture::{LIMIT, get, shows, until};
 
 const NODES: [&str; 3] = ["w1", "w2", "w3"];
 const MIB: u64 = 1024 * 1024;
@@ -49,6 +49,11 @@ impl DiskRing {
     }
 
     async fn spawn_all(&mut self) {
+        self.spawn_all_without_waiting();
+        self.ring.settled().await;
+    }
+
+    fn spawn_all_without_waiting(&mut self) {
         for name in self.disks.keys() {
             let replication = format!("--partitions 8 --replicas {} --consistency quorum", self.disks.len());
             let flags = format!("{PATIENT} {replication} --data-dir {}", self.data_dir(name).display());
@@ -58,16 +63,21 @@ impl DiskRing {
             command.env("DISK_FAULTS_DATA", self.ring.folder_of(&format!("{name}-disk")));
             self.ring.cluster.spawn_command(name, command);
         }
-
-        self.ring.settled().await;
     }
 
-    async fn crash_and_restart_all(&mut self) {
+    fn crash_all(&mut self) {
         let nodes = Vec::from_iter(self.disks.keys().map(|name| self.ring.cluster.take(name)));
         nodes.iter().for_each(|node| node.signal(Signal::KILL));
         nodes.iter().for_each(NodeProcess::kill9);
+    }
 
+    async fn crash_and_restart_all(&mut self) {
+        self.crash_all();
         self.spawn_all().await;
+    }
+
+    fn log_count(&self, name: &str) -> usize {
+        files_in(&self.data_dir(name), Ok).keys().filter(|file| file.ends_with(".log")).count()
     }
 
     fn set_fault(&self, name: &str, fault: &str, is_active: bool) {
@@ -254,6 +264,59 @@ async fn a_full_disk_keeps_its_logs_and_is_complete_again_once_it_has_space() {
 
     disks.crash_and_restart_all().await;
     disks.assert_large_states("last").await;
+}
+
+#[tokio::test]
+async fn a_paused_log_is_not_resumed_until_a_snapshot_would_fit() {
+    let disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    disks.write_large_states(1, "first").await;
+
+    disks.disks["w1"].fill();
+    disks.write_large_states(1, "last").await;
+    disks.ring.node("w1").wait_log("persistence is paused", LIMIT).await;
+
+    let log_count = disks.log_count("w1");
+    disks.disks["w1"].free_only(MIB);
+    disks.ring.billing.wait_for_line("alerts", &format!("the disk has only {MIB} free")).await;
+
+    assert_eq!(disks.log_count("w1"), log_count);
+}
+
+#[tokio::test]
+async fn files_of_an_unfinished_repair_restore_every_call_from_before_the_disk_was_full() {
+    let mut disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    let data_dir = disks.data_dir("w1");
+    disks.write_large_states(1, "first").await;
+    disks.ring.add("w1", "counter", 1).await;
+
+    disks.disks["w1"].fill();
+    disks.write_large_states(1, "lost").await;
+    disks.ring.node("w1").wait_log("persistence is paused", LIMIT).await;
+    disks.ring.add("w1", "counter", 10).await;
+
+    let log_count = disks.log_count("w1");
+    disks.set_fault("w1", "failing-snapshot", true);
+    disks.disks["w1"].free();
+    until("the log is resumed", || disks.log_count("w1") > log_count).await;
+    disks.ring.add("w1", "counter", 100).await;
+
+    disks.crash_all();
+    disks.spawn_all_without_waiting();
+    disks.wait_for_alert("w1", "unused-files", true).await;
+    disks.crash_all();
+
+    std::fs::rename(&data_dir, data_dir.with_extension("old")).unwrap();
+    std::fs::rename(data_dir.with_extension("old").join("billing.w1.unused-1"), &data_dir).unwrap();
+    disks.ring.billing.jetstream.delete_key_value("ring-billing").await.unwrap();
+
+    disks.spawn_all().await;
+    disks.assert_large_states("first").await;
+    assert_eq!(disks.ring.add("w1", "counter", 2).await, 3);
+
+    // No snapshot has been written, so this start reads the same logs, and one that continues the restored replicas.
+    disks.crash_and_restart_all().await;
+    disks.assert_large_states("first").await;
+    assert_eq!(disks.ring.state("w1", "counter").await, 3);
 }
 
 #[tokio::test]

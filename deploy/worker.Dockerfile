@@ -10,6 +10,8 @@ COPY --from=nats-ring /nats-ring /nats-ring
 COPY --from=nats-ring /licenses /licenses/nats-ring
 # Some base images, such as the slim ones of Node.js, have no root certificates.
 COPY --from=nats-ring /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
+# Docker gives a new named volume the owner of the folder that it is mounted on.
+COPY --from=nats-ring --chown=65532:65532 /data /data
 COPY stateful.py /app/worker.py
 USER 65532:65532
 ENV NATS_RING_HTTP=0.0.0.0:8080

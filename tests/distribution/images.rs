@@ -159,6 +159,13 @@ async fn start_worker(server: &NatsServer) -> (Image, NodeProcess) {
     (image, sidecar)
 }
 
+#[test]
+fn a_volume_of_the_worker_image_belongs_to_its_user() {
+    let image = worker_image();
+
+    assert_eq!(image.owners.get(&image.sandbox.outside("/data")).copied(), image.sandbox.user_id);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_worker_image_runs_its_worker_behind_the_sidecar() {
     let server = NatsServer::start();

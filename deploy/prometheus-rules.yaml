@@ -2,70 +2,6 @@
 groups:
   - name: nats-ring
     rules:
-      - alert: NatsRingNodeDown
-        expr: "up == 0 and on (job) last_over_time(nats_ring_ready[1d])"
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "A node cannot be scraped"
-          description: "Restart the node; find the cause with nats-ring journal --type node"
-      - alert: NatsRingNoNodes
-        expr: "(group by (job) (last_over_time(nats_ring_ready[1d])) unless on (job) nats_ring_ready) or absent_over_time(nats_ring_ready[1d])"
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "No node of the ring reports metrics"
-          description: "Check that the nodes run and that service discovery finds them"
-      - alert: NatsRingNoQuorum
-        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_required_replicas)"
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "Too few nodes are active for the ring's default consistency"
-          description: "Start a node or lower nats-ring consistency"
-      - alert: NatsRingTooFewNodes
-        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_configured_replicas)"
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Fewer nodes are active than the ring has replicas"
-          description: "Start a node or lower nats-ring replicas"
-      - alert: NatsRingPartitionsNotServed
-        expr: "max by (job) (nats_ring_partitions_by_state{state=~\"unowned|orphaned\"}) > 0"
-        for: 30s
-        labels:
-          severity: critical
-        annotations:
-          summary: "Some partitions have no serving owner"
-          description: "Check nats-ring status and nats-ring nodes; start a node"
-      - alert: NatsRingPartitionsLost
-        expr: "max by (job) (nats_ring_waiting_partitions) > 0"
-        for: 0s
-        labels:
-          severity: critical
-        annotations:
-          summary: "Some partitions lost all replicas, or wait for a second one"
-          description: "Run nats-ring status to see the lost nodes and the next step"
-      - alert: NatsRingSuspended
-        expr: "nats_ring_suspended == 1"
-        for: 15s
-        labels:
-          severity: critical
-        annotations:
-          summary: "The node cannot renew its lease and stops serving within 10 leases"
-          description: "Restore JetStream on the NATS servers"
-      - alert: NatsRingNotReady
-        expr: "nats_ring_ready == 0"
-        for: 2m
-        labels:
-          severity: warning
-        annotations:
-          summary: "The node cannot serve requests"
-          description: "Read the reason from /ready; the usual cause is NATS"
       - alert: NatsRingClusterUnhealthy
         expr: "max by (job) (nats_ring_alert_active{alert=\"cluster-unhealthy\"}) == 1"
         for: 0s
@@ -282,6 +218,70 @@ groups:
         annotations:
           summary: "Sidecars pass on different statuses or headers"
           description: "Restart sidecars until all have the same flags"
+      - alert: NatsRingNodeDown
+        expr: "up == 0 and on (job) last_over_time(nats_ring_ready[1d])"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A node cannot be scraped"
+          description: "Restart the node; find the cause with nats-ring journal --type node"
+      - alert: NatsRingNoNodes
+        expr: "(group by (job) (last_over_time(nats_ring_ready[1d])) unless on (job) nats_ring_ready) or absent_over_time(nats_ring_ready[1d])"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node of the ring reports metrics"
+          description: "Check that the nodes run and that service discovery finds them"
+      - alert: NatsRingNoQuorum
+        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_required_replicas)"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Too few nodes are active for the ring's default consistency"
+          description: "Start a node or lower nats-ring consistency"
+      - alert: NatsRingTooFewNodes
+        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_configured_replicas)"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Fewer nodes are active than the ring has replicas"
+          description: "Start a node or lower nats-ring replicas"
+      - alert: NatsRingPartitionsNotServed
+        expr: "max by (job) (nats_ring_partitions_by_state{state=~\"unowned|orphaned\"}) > 0"
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Some partitions have no serving owner"
+          description: "Check nats-ring status and nats-ring nodes; start a node"
+      - alert: NatsRingPartitionsLost
+        expr: "max by (job) (nats_ring_waiting_partitions) > 0"
+        for: 0s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Some partitions lost all replicas, or wait for a second one"
+          description: "Run nats-ring status to see the lost nodes and the next step"
+      - alert: NatsRingSuspended
+        expr: "nats_ring_suspended == 1"
+        for: 15s
+        labels:
+          severity: critical
+        annotations:
+          summary: "The node cannot renew its lease and stops serving within 10 leases"
+          description: "Restore JetStream on the NATS servers"
+      - alert: NatsRingNotReady
+        expr: "nats_ring_ready == 0"
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node cannot serve requests"
+          description: "Read the reason from /ready; the usual cause is NATS"
       - alert: NatsRingDeadLetters
         expr: "increase(nats_ring_consumer_dead_letters_total[10m]) > 0"
         for: 0s

@@ -23,6 +23,7 @@ add() {
 
 install -D "$program" "$staging/$name/bin/nats-ring"
 add lib/systemd/system/nats-ring.service <"$source/deploy/nats-ring.service"
+add lib/systemd/system/nats-ring-worker.service <"$source/deploy/nats-ring-worker.service"
 
 "$program" completion bash | add share/bash-completion/completions/nats-ring
 "$program" completion zsh | add share/zsh/site-functions/_nats-ring

@@ -13,7 +13,11 @@ README = ROOT / "README.md"
 NOTE_PATTERN = r"(?m)^Measured with .*$"
 # The rows of PAGE that the README repeats.
 HEADLINE_ROWS = {
-    "Stateful workers": ["Calls to a Node.js counter", "Completed jobs, each with its call and its result"],
+    "Stateful workers": [
+        "Calls to a Node.js counter",
+        "Calls with `--sync`",
+        "Completed jobs, each with its call and its result",
+    ],
     "Ordered consumers": [
         "Messages to library nodes",
         "Messages to Node.js workers, in batches",

@@ -6,17 +6,20 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use rustix::process::{Signal, kill_process};
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
+use crate::common::ports::free_ports;
 use crate::greeting::{assert_has_greeting, set_greeting};
 use crate::name_resolution::assert_resolves_through_dns;
 use crate::sandbox::{LEASE, LIMIT, Sandbox, first_process, set_owner, stdout_of, stop, tool};
 
-const UNIT: &str = "lib/systemd/system/nats-ring.service";
+const CACHE_UNIT: &str = "lib/systemd/system/nats-ring.service";
+const WORKER_UNIT: &str = "lib/systemd/system/nats-ring-worker.service";
 /// Stands in for the unit's user.
 const USER_ID: u32 = 65_000;
 
@@ -34,10 +37,15 @@ fn archive_name() -> String {
 /// The unpacked archive, which the sandboxes see as /usr/local.
 struct Installation {
     prefix: TempDir,
+    unit: &'static str,
 }
 
 impl Installation {
     fn unpack() -> Self {
+        Self::unpack_for(CACHE_UNIT)
+    }
+
+    fn unpack_for(unit: &'static str) -> Self {
         let prefix = tempfile::tempdir().unwrap();
         fs::set_permissions(&prefix, fs::Permissions::from_mode(0o755)).unwrap();
 
@@ -45,7 +53,7 @@ impl Installation {
         tar.arg("-xzf").arg(dist_folder().join(archive_name())).arg("--strip-components=1");
         stdout_of(tar.current_dir(&prefix));
 
-        Self { prefix }
+        Self { prefix, unit }
     }
 
     fn path(&self, file: &str) -> PathBuf {
@@ -57,7 +65,7 @@ impl Installation {
     }
 
     fn unit_setting(&self, name: &str) -> String {
-        let unit = self.read(UNIT);
+        let unit = self.read(self.unit);
         let value = unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
 
         value.unwrap_or_else(|| panic!("the unit has no {name}")).to_owned()
@@ -179,7 +187,7 @@ fn the_archive_has_licences_and_completions() {
 }
 
 #[test]
-fn the_unit_passes_systemd_analyze_verify() {
+fn the_units_pass_systemd_analyze_verify() {
     let installation = Installation::unpack();
     let machine = installation.machine();
     machine.create_folder("/run/systemd");
@@ -188,10 +196,12 @@ fn the_unit_passes_systemd_analyze_verify() {
     let verify = |unit: &str| machine.command(&[analyze.to_str().unwrap(), "verify", unit]).output().unwrap();
 
     // An unknown setting or a bad value is only a warning.
-    let output = verify(&format!("/usr/local/{UNIT}"));
-    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    for unit in [CACHE_UNIT, WORKER_UNIT] {
+        let output = verify(&format!("/usr/local/{unit}"));
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    }
 
-    machine.write("/tmp/misspelt.service", &installation.read(UNIT).replace("KillMode=", "KilMode="));
+    machine.write("/tmp/misspelt.service", &installation.read(CACHE_UNIT).replace("KillMode=", "KilMode="));
     let output = verify("/tmp/misspelt.service");
     assert!(String::from_utf8_lossy(&output.stderr).contains("KilMode"), "{output:?}");
 }
@@ -252,4 +262,56 @@ async fn three_unprivileged_nodes_run_from_the_archive_with_the_commands_of_the_
         node.wait_ready(LIMIT).await;
         assert_has_greeting(node).await;
     }
+}
+
+/// Installs the example worker, and the settings of the guide with local addresses.
+fn install_worker(machine: &Sandbox, name: &str, server: &NatsServer) {
+    let guide = include_str!("../../docs/guides/production.md");
+    let (_, rest) = guide.split_once("```toml\n").unwrap();
+    let (settings, _) = rest.split_once("```").unwrap();
+
+    let localise = |line: &str| match line.split(' ').next().unwrap() {
+        key @ ("node" | "zone") => format!("{key} = '{name}'"),
+        "nats" => format!("nats = '{}'\nlease = '{LEASE}'", server.url()),
+        "http" => "http = ':0'".to_owned(),
+        "http-token" | "drain-delay" => String::new(),
+        "worker" => line.replace("9001", &free_ports(1)[0].to_string()),
+        _ => line.to_owned(),
+    };
+    machine.write("/etc/nats-ring/worker.toml", &Vec::from_iter(settings.lines().map(localise)).join("\n"));
+
+    machine.write("/opt/worker.py", include_str!("../../examples/workers/stateful.py"));
+    machine.write("/etc/nats-ring/start-worker", "#!/bin/sh\nexec python3 /opt/worker.py\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_workers_keep_their_state_with_the_unit_and_the_settings_of_the_guide() {
+    let server = NatsServer::start();
+    let installation = Installation::unpack_for(WORKER_UNIT);
+    let machines = [(); 3].map(|()| installation.machine());
+    let start = |number: usize| {
+        let name = format!("w{number}");
+        install_worker(&machines[number], &name, &server);
+        machines[number].start_node(&name, &installation.unit_command("ExecStart"))
+    };
+    let add = async |node: &NodeProcess| {
+        let call = json!({ "key": "visits", "by": 2 });
+        node.post_until_ok(&Http::new(), "/v1/call/add", &call, LIMIT).await.json()["count"].clone()
+    };
+
+    let nodes = [0, 1, 2].map(start);
+    wait_for_three_replicas(&nodes[0]).await;
+    assert_eq!(add(&nodes[0]).await, 2);
+
+    for (node, machine) in nodes.iter().zip(&machines) {
+        kill_process(first_process(node), Signal::KILL).unwrap();
+        node.wait_exit(LIMIT).await;
+        stdout_of(&mut machine.command(&installation.unit_command("ExecStopPost")));
+    }
+
+    let restarted = [0, 1, 2].map(start);
+    wait_for_three_replicas(&restarted[1]).await;
+    assert_eq!(add(&restarted[1]).await, 4);
+
+    stop(&restarted[2]).await;
 }

@@ -1,4 +1,4 @@
-"""Follows docs/guides/containers.md: applies the manifests in deploy/, and creates the stream."""
+"""Follows docs/guides/production.md: applies the manifests in deploy/, and creates the stream."""
 
 import json
 import re
@@ -65,7 +65,7 @@ def apply_manifest(kubectl: Kubectl, name: str, site: Site) -> None:
 
 
 def create_stream(kubectl: Kubectl) -> None:
-    guide = (ROOT / "docs/guides/containers.md").read_text()
+    guide = (ROOT / "docs/guides/production.md").read_text()
     arguments = shlex.split(re.findall(r"`nats (stream add COUNTS [^`]*)`", guide)[0])
 
     with kubectl.spawn("port-forward", "--address=127.0.0.1", "nats-0", ":4222") as forwarder:

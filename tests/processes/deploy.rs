@@ -230,6 +230,7 @@ fn every_variable_of_the_image_the_compose_file_and_the_statefulset_is_a_setting
         include_str!("../../deploy/kubernetes.yaml"),
         include_str!("../../deploy/kubernetes-workers.yaml"),
         include_str!("../../docs/guides/containers.md"),
+        include_str!("../../docs/guides/production.md"),
     ];
 
     for file in files {
@@ -297,7 +298,7 @@ fn the_stream_of_the_guide_leaves_room_for_the_rings_on_the_nats_volume() {
     };
 
     let manifest = include_str!("../../deploy/kubernetes-nats.yaml");
-    let stream_mib = number_between(include_str!("../../docs/guides/containers.md"), "--max-bytes ", "GiB") * 1024;
+    let stream_mib = number_between(include_str!("../../docs/guides/production.md"), "--max-bytes ", "GiB") * 1024;
     let store_mib = number_between(manifest, "max_file_store: ", "MB");
     let volume_mib = number_between(manifest, "storage: ", "Gi") * 1024;
 

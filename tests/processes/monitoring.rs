@@ -132,12 +132,25 @@ fn board() -> Value {
     })
 }
 
+/// The name, expression, duration, severity, summary and action of each rule.
+fn rule_rows() -> Vec<[String; 6]> {
+    let of_alert = |(_, [alert, scope, lasting, severity, summary, action]): (String, [String; 6])| {
+        let name = alert.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
+        let series = format!(r#"nats_ring_alert_active{{alert="{alert}"}}"#);
+        let expr = if scope == "ring" { format!("max by (job) ({series}) == 1") } else { format!("{series} == 1") };
+
+        [name, expr, lasting, severity, summary, action]
+    };
+
+    rows("alert").into_iter().map(of_alert).chain(rows("rule").into_iter().map(|(_, row)| row)).collect()
+}
+
 fn rules() -> String {
     let mut text =
         "# Generated from docs/reference/metrics.md by `make monitoring`.\ngroups:\n  - name: nats-ring\n    rules:\n"
             .to_owned();
 
-    for (_, [name, expr, lasting, severity, because, advice]) in rows("rule") {
+    for [name, expr, lasting, severity, because, advice] in rule_rows() {
         let [expr, because, advice] = [expr, because, advice].map(Value::from);
         text += &format!("      - alert: NatsRing{name}\n        expr: {expr}\n        for: {lasting}\n");
         text += &format!("        labels:\n          severity: {severity}\n");
@@ -191,7 +204,7 @@ fn promtool_loads_the_rules_and_the_queries_of_the_board() {
     let queries: Vec<Value> = board["panels"].as_array().unwrap().iter().filter_map(as_rule).collect();
     std::fs::write(&file, json!({ "groups": [{ "name": "board", "rules": queries }] }).to_string()).unwrap();
 
-    for (file, count) in [(&*cli::root().join(RULES), rows::<6>("rule").len()), (file.path(), metrics().len())] {
+    for (file, count) in [(&*cli::root().join(RULES), rule_rows().len()), (file.path(), metrics().len())] {
         let checked = promtool().args(["check", "rules"]).arg(file).output().unwrap();
         assert!(String::from_utf8_lossy(&checked.stdout).contains(&format!("SUCCESS: {count} rules")), "{checked:?}");
     }

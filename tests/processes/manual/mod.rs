@@ -40,6 +40,7 @@ pages! {
     backup: "docs/guides/backup.md",
     databases: "docs/guides/databases.md",
     deploying: "docs/guides/deploying.md",
+    first_consumer: "docs/guides/first-consumer.md",
     hot_keys: "docs/guides/hot-keys.md",
     invalidation: "docs/guides/invalidation.md",
     jobs: "docs/guides/jobs.md",
@@ -49,6 +50,7 @@ pages! {
     operating: "docs/guides/operating.md",
     own_service: "docs/guides/own-service.md",
     persistence: "docs/guides/persistence.md",
+    production: "docs/guides/production.md",
     rate_limits: "docs/guides/rate-limits.md",
     security: "docs/guides/security.md",
     sessions: "docs/guides/sessions.md",
@@ -152,6 +154,11 @@ fn the_tutorial_quotes_the_auctions_files() {
 #[test]
 fn the_recipes_quote_their_worker() {
     assert_quotes("docs/guides/recipes.md", "python", "examples/workers/recipes.py");
+}
+
+#[test]
+fn the_first_consumer_is_quoted_from_its_file() {
+    assert_quotes("docs/guides/first-consumer.md", "python", "examples/workers/first_consumer.py");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use super::backlogs::Backlogs;
 use super::ids::TimerIdentity;
 use super::job::{JOBS_PER_KEY_MAX, JobRow, JobStatus, KeyJob};
 use super::job_table::JobTable;
+use super::leading_keys::LeadingKeys;
 use super::partition::{PartitionState, QuotaUsage, message_bytes};
 use super::quota::{Quota, reserve_bytes};
 use super::replies::record_bytes;
@@ -198,7 +199,7 @@ impl PlannedChange {
     /// that, a leading key may also have to start larger jobs.
     fn replaces_result(&self, partition: &PartitionState, now: Time) -> bool {
         let allowance_bytes = self.jobs.handled_bytes / RESULT_ALLOWANCE_DIVISOR;
-        let is_leading = || self.jobs.handled_bytes > 0 && partition.jobs.leading_keys(now).contains(&&self.key);
+        let is_leading = || self.jobs.handled_bytes > 0 && LeadingKeys::of(partition, now).contains(&self.key);
 
         self.growth_bytes() <= allowance_bytes
             || (self.growth_bytes() <= allowance_bytes + self.jobs.added_bytes && is_leading())

@@ -4,7 +4,7 @@
 //! outcome. The turn of its result removes it. Running and progress are not replicated, so the next owner finds such a
 //! job waiting. Start at `JobTable::apply`.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,6 @@ use super::due::DueIndex;
 use super::job::{JOBS_PER_KEY_MAX, JobOutcome, JobRow, JobStatus, KeyJob};
 use super::rows::remaining_ms;
 use crate::types::Time;
-
-/// More than one, so that a key whose job keeps failing does not stop the partition.
-const LEADING_KEYS: usize = 4;
 
 /// A key and the name of a job.
 pub(in crate::state) type JobPlace = (Arc<str>, Arc<str>);
@@ -116,26 +113,6 @@ impl OperationJobs {
     }
 }
 
-/// The jobs of one key together.
-struct KeyLoad<'a> {
-    key: &'a Arc<str>,
-    bytes: u64,
-    /// False if all jobs wait for a retry.
-    can_continue: bool,
-}
-
-impl KeyLoad<'_> {
-    fn add(&mut self, other: &Self) {
-        self.bytes += other.bytes;
-        self.can_continue |= other.can_continue;
-    }
-
-    /// A key that waits gives way only to keys of a similar size. Smaller ones would grow, and then wait too.
-    fn rank(&self) -> impl Ord + use<> {
-        (self.bytes.ilog2(), self.can_continue, self.bytes)
-    }
-}
-
 /// An attempt that the owner has started.
 pub(in crate::state) struct StartedJob {
     pub(in crate::state) job: Arc<KeyJob>,
@@ -170,24 +147,6 @@ impl JobTable {
     /// The memory that counts against the quota.
     pub(in crate::state) fn bytes(&self) -> u64 {
         self.bytes
-    }
-
-    /// The keys that have the most bytes in jobs. They continue when the partition has no room for the others' jobs,
-    /// because finishing their work frees the most. Reads all jobs.
-    pub(in crate::state) fn leading_keys(&self, now: Time) -> Vec<&Arc<str>> {
-        let mut loads: Vec<KeyLoad<'_>> = Vec::new();
-
-        for ((key, _), stored) in &self.jobs {
-            let load = KeyLoad { key, bytes: stored.bytes(), can_continue: stored.due_at <= now };
-
-            match loads.last_mut() {
-                Some(last) if last.key == key => last.add(&load),
-                _ => loads.push(load),
-            }
-        }
-
-        let mut ranks = BinaryHeap::from_iter(loads.iter().map(|load| (load.rank(), load.key)));
-        std::iter::from_fn(|| ranks.pop()).take(LEADING_KEYS).map(|(_, key)| key).collect()
     }
 
     /// The part of `bytes` for the jobs that wait or run.

@@ -18,6 +18,7 @@ pub(super) mod ids;
 pub(super) mod imported;
 pub(super) mod job;
 pub(super) mod job_table;
+pub(super) mod leading_keys;
 pub(super) mod partition;
 pub(super) mod quota;
 pub(super) mod replies;

@@ -11,6 +11,7 @@ use crate::state::api::handler::JobLimits;
 use crate::state::data::due::{Stall, StallRank};
 use crate::state::data::job::KeyJob;
 use crate::state::data::job_table::{JobPhase, StoredJob};
+use crate::state::data::leading_keys::LeadingKeys;
 use crate::state::data::partition::{PartitionState, QuotaUsage};
 use crate::state::data::quota::{Quota, reserve_bytes};
 use crate::state::data::rows::age_ms;
@@ -29,32 +30,29 @@ pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
     QuotaUsage { job_bytes: usage.job_bytes + data.jobs.progress_bytes(), ..usage }
 }
 
+/// The keys that may start attempts.
+enum AttemptRoom<'a> {
+    All,
+    Leading(LeadingKeys<'a>),
+    None,
+}
+
 /// Outcomes are stored whatever the quota, so this is what bounds them.
 ///
 /// A job that a turn had room to commit must be able to start, so the unfinished jobs do not count. But a result's turn
-/// can pass the result on as another job, which needs no room. Beyond a bound, only the leading keys continue.
-fn has_room_for_attempt(data: &PartitionState, key: &Arc<str>, quota_bytes: u64, now: Time) -> bool {
+/// can pass the result on to the state or another job, which needs no room. Beyond a bound, only the leading keys
+/// continue.
+fn attempt_room(data: &PartitionState, quota_bytes: u64, now: Time) -> AttemptRoom<'_> {
     let used_bytes = usage_with_progress(data).total_bytes();
-    let exempt_bytes = data.jobs.unfinished_bytes().min(quota_bytes / 2);
-    if is_within_reserve(data, used_bytes - exempt_bytes, quota_bytes) {
-        return true;
+    let limit_bytes = quota_bytes.saturating_add(reserve_bytes(quota_bytes));
+    let fits_without = |exempt_bytes: u64| used_bytes.saturating_sub(exempt_bytes) <= limit_bytes;
+
+    if fits_without(data.jobs.unfinished_bytes().min(quota_bytes / 2)) {
+        return AttemptRoom::All;
     }
 
-    let leading_keys = data.jobs.leading_keys(now);
-    let finished = leading_keys.iter().flat_map(|key| data.jobs.of_key(key)).filter(|job| job.outcome().is_some());
-    let result_bytes: u64 = finished.map(StoredJob::bytes).sum();
-
-    leading_keys.contains(&key) && is_within_reserve(data, used_bytes - data.jobs.bytes() + result_bytes, quota_bytes)
-}
-
-fn is_within_reserve(data: &PartitionState, used_bytes: u64, quota_bytes: u64) -> bool {
-    let excess_bytes = used_bytes.saturating_sub(quota_bytes);
-
-    // A key with jobs may be the one turn that is larger than the reserve.
-    let explains_excess =
-        |key: &Arc<str>| data.keys().get(&**key).is_some_and(|entry| entry.bytes(key) >= excess_bytes);
-
-    excess_bytes <= reserve_bytes(quota_bytes) || data.jobs.all().keys().any(|(key, _)| explains_excess(key))
+    let leading = LeadingKeys::of(data, now);
+    if fits_without(leading.exempt_bytes) { AttemptRoom::Leading(leading) } else { AttemptRoom::None }
 }
 
 /// The operation's job that starts next. Those of the leading keys pass the jobs that wait for room.
@@ -62,9 +60,8 @@ pub(super) fn next_to_start(held: &HeldPartition, operation: &str, quota: &Quota
     let jobs = &held.data.jobs;
     let mut job = jobs.first_due(operation, now)?;
 
-    if !has_room_for_attempt(&held.data, &job.key, quota.bytes, now) {
-        let leading_keys = jobs.leading_keys(now);
-        let mut candidates = leading_keys.into_iter().flat_map(|key| jobs.of_key(key));
+    if let AttemptRoom::Leading(leading) = attempt_room(&held.data, quota.bytes, now) {
+        let mut candidates = leading.keys.into_iter().flat_map(|key| jobs.of_key(key));
 
         job = &candidates.find(|stored| stored.is_due(now) && *stored.job.spec.operation == *operation)?.job;
     }
@@ -81,15 +78,25 @@ fn find_obstacle(held: &HeldPartition, key: &Arc<str>, quota: &Quota, now: Time)
         return Some("the partition waits for an import to finish".to_owned());
     }
 
-    if !has_room_for_attempt(data, key, quota.bytes, now) {
+    let describe_fullness = || {
         let usage = usage_with_progress(data);
         let partition = grant.partition;
-        let remedy = usage.remedy(quota);
 
-        return Some(format!(
-            "partition {partition} is full, because it uses {}; {remedy}",
-            usage.describe(quota.bytes)
-        ));
+        format!(
+            "partition {partition} is full, because it uses {}; {}",
+            usage.describe(quota.bytes),
+            usage.remedy(quota)
+        )
+    };
+
+    match attempt_room(data, quota.bytes, now) {
+        AttemptRoom::None => return Some(describe_fullness()),
+        AttemptRoom::Leading(leading) if !leading.contains(key) => {
+            let keys = Vec::from_iter(leading.keys.iter().map(|key| format!("'{key:.64}'"))).join(", ");
+
+            return Some(format!("the keys {keys} must finish their jobs first, since {}", describe_fullness()));
+        }
+        AttemptRoom::All | AttemptRoom::Leading(_) => {}
     }
 
     // An attempt would only wait for its turn to be durable, and keep its slot from other partitions.

@@ -96,6 +96,8 @@ struct JobScript {
     state_padding_bytes: Option<usize>,
     /// The turn for the result starts this job, with as much padding as the result has.
     next: Option<Value>,
+    /// The next job gets no padding.
+    has_small_next: bool,
     /// That turn also starts a copy of the next job.
     has_second_next: bool,
 }
@@ -259,7 +261,8 @@ impl StateHandler for Scripted {
         }
 
         if let Some(mut next) = script.next {
-            next["padding"] = "x".repeat(script.result_padding_bytes).into();
+            let padding_bytes = if script.has_small_next { 0 } else { script.result_padding_bytes };
+            next["padding"] = "x".repeat(padding_bytes).into();
             turn.start_job("next", JobScript::new_job(&next));
 
             if script.has_second_next {

@@ -429,6 +429,31 @@ async fn results_that_each_start_two_jobs_of_their_size_drain() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn results_that_wait_in_the_state_for_a_small_job_drain_and_the_alert_names_the_keys_that_go_first() {
+    const KEYS: usize = 40;
+    const RESULT_BYTES: usize = 20_000;
+
+    let fixture = Fixture::new(1);
+    fixture.start_with(&["a"], |service| service.quota(200_000)).await;
+
+    let store = json!({"operation": "other", "failures": 1, "retry_after_ms": 60_000, "state_padding_bytes": 0});
+    let fetch = json!({
+        "sleep_ms": 1000, "result_padding_bytes": RESULT_BYTES, "state_padding_bytes": RESULT_BYTES,
+        "next": store, "has_small_next": true,
+    });
+    for key in 0..KEYS {
+        start_job(&fixture, &format!("key-{key}"), "job", fetch.clone()).await;
+    }
+
+    fixture.until("the alert", || fixture.has_alert("cannot start: the keys 'key-")).await;
+
+    fixture.ring.advance(SECOND * 600).await;
+    for key in 0..KEYS {
+        assert_eq!(results_of(&fixture, &format!("key-{key}")).await, ["job=1", "next=2"], "key-{key}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn chains_whose_results_grow_stay_near_the_quota_and_drain() {
     const KEYS: usize = 40;
     const STEPS: usize = 15;

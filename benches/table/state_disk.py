@@ -37,6 +37,9 @@ class DiskNode:
     def start(self) -> int:
         node = ["--nats", self.ground.nats, "--platform", self.ring, "--node", "w0", "--http", f":{self.port}"]
         storage = ["--data-dir", str(self.data_dir), "--memory", "16GiB"]
+
+        # Without this file, a start would also wait for the lease of the killed process.
+        storage += ["--life-file", str(self.data_dir.with_suffix(".life"))]
         worker = ["--worker", f"http://127.0.0.1:{self.worker_port}"]
 
         return self.ground.start(PROGRAM, "sidecar", "--state", "--supervise", "false", *node, *storage, *worker)
@@ -56,17 +59,14 @@ class DiskNode:
     def logs(self) -> set[Path]:
         return set(self.data_dir.glob("*.log"))
 
-    def write_until_round_has_ended(self) -> int:
-        """Returns the size of the logs when the round began. No call runs during its last part."""
+    def write_until_round_has_ended(self) -> None:
+        """No call runs during the last part of the round."""
         logs = self.logs()
-        log_bytes = 0
 
         while self.logs() == logs:
-            log_bytes = self.size_of("*.log")
             self.write()
 
         wait_for("the round has ended", lambda: not self.logs() & logs)
-        return log_bytes
 
     def written_bytes(self) -> float:
         return number_in(r"(?m)^write_bytes: (\d+)", Path(f"/proc/{self.pid}/io").read_text())
@@ -95,32 +95,43 @@ class DiskNode:
 
 def disk() -> None:
     with Ground() as ground:
-        long = DiskNode(ground, "long")
-        long.write_until_round_has_ended()
+        node = DiskNode(ground, "disk")
+        node.write_until_round_has_ended()
 
-        bytes_before = long.written_bytes()
-        calls_before = long.calls
-        log_bytes = min(long.write_until_round_has_ended() for _ in range(SNAPSHOT_ROUNDS))
+        bytes_before = node.written_bytes()
+        calls_before = node.calls
+        for _ in range(SNAPSHOT_ROUNDS):
+            node.write_until_round_has_ended()
 
-        ratio = (long.written_bytes() - bytes_before) / ((long.calls - calls_before) * STATE_BYTES)
+        ratio = (node.written_bytes() - bytes_before) / ((node.calls - calls_before) * STATE_BYTES)
         report("Bytes that a node writes to disk, per byte of changed state", f"{ratio:.2f}")
 
-        # Stops short of the next round.
-        logs = long.logs()
-        step_bytes = 0
-        while (size := long.size_of("*.log")) + 2 * step_bytes < log_bytes:
-            long.write()
-            step_bytes = max(step_bytes, long.size_of("*.log") - size)
 
-        assert long.logs() == logs, "a round has begun"
-        print(f"{KEYS:,} keys, {long.size_of('*.base'):,} bytes of snapshots, {long.size_of('*.log'):,} bytes of log")
-
+def starts() -> None:
+    with Ground() as ground:
         short = DiskNode(ground, "short")
         short.write_until_round_has_ended()
 
+        long = DiskNode(ground, "long")
+        long.write_until_round_has_ended()
+
+        # Any longer log would begin a round, at the latest after a start, and then be gone for the next one.
+        logs = long.logs()
+        while long.size_of("*.log") < long.size_of("*.base"):
+            long.write()
+
+        for node in (long, short):
+            print(f"{node.ring}: {node.size_of('*.base'):,} bytes of snapshots, {node.size_of('*.log'):,} of log")
+
+        def long_start_seconds() -> float:
+            seconds = long.cold_start_seconds()
+            assert logs <= long.logs(), "a round has removed the log"
+
+            return seconds
+
         compare(
             "Cold start with the longest log",
-            long.cold_start_seconds,
+            long_start_seconds,
             "Just after a round of snapshots",
             short.cold_start_seconds,
             "{:.1f} s",

@@ -18,7 +18,7 @@ from urllib.request import urlopen
 from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
 from pages import report
 from restate import start_restate
-from state_disk import disk
+from state_disk import disk, starts
 from watchers import connect, encode_call, open_watch, read_event, read_reply, watching
 from workers import MICROS, ROUNDS, compare, create_stream, production_flags, require_quorum, wait_for_ring
 
@@ -514,7 +514,8 @@ def release() -> None:
 
 
 PARTS = {
-    part.__name__: part for part in (restate, sidecars, library, scale, sends, isolation, jobs, watches, memory, disk)
+    part.__name__: part
+    for part in (restate, sidecars, library, scale, sends, isolation, jobs, watches, memory, disk, starts)
 }
 if BASELINE:
     PARTS["release"] = release

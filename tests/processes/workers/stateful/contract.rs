@@ -269,7 +269,7 @@ async fn a_full_partition_warns_first_and_then_rejects_only_growth() {
     assert_eq!(store(90_000).await.status, 200);
     shows(ring.node("w1"), "/alerts", "state-quota").await;
 
-    assert_error(&store(110_000).await, "overloaded", "of its 100000 bytes");
+    assert_error(&store(110_000).await, "overloaded", "may only have 100000");
     assert_eq!(ring.state("w1", "a").await.as_str().unwrap().len(), 90_000);
     assert_eq!(store(10).await.status, 200);
 }

@@ -113,7 +113,8 @@ impl Builder {
         };
         let destination = image.sandbox.outside(destination);
 
-        let copies = if source.is_dir() {
+        // The folder itself is copied only if the destination is new.
+        let copies = if source.is_dir() && destination.exists() {
             let entries = fs::read_dir(&source).unwrap().map(Result::unwrap);
             entries.map(|entry| (entry.path(), destination.join(entry.file_name()))).collect()
         } else {

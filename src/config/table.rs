@@ -256,6 +256,9 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("dedup-window", State, Sidecar)
         .help("DURATION", "How long a retry with the same request ID gets the same reply, 10s to 7d")
         .default("10m"),
+    Setting::new("job-grace", State, Sidecar)
+        .help("DURATION", "How long a drain or another planned move waits for running jobs, up to 1d; 0s for no wait")
+        .default("20s"),
     Setting::new("publish", State, Sidecar)
         .help("SUBJECTS", "Let the worker publish to these subjects of JetStream streams, such as events.>")
         .kind(List)

@@ -24,6 +24,9 @@ pub struct JobCounts {
     pub finished: u64,
     /// The longest time for which a waiting job has been due.
     pub oldest_wait_ms: u64,
+    /// The running jobs for which a planned move is waiting.
+    #[serde(default)]
+    pub delaying_moves: u64,
 }
 
 impl JobCounts {
@@ -31,6 +34,7 @@ impl JobCounts {
         self.running = self.running.saturating_add(other.running);
         self.waiting = self.waiting.saturating_add(other.waiting);
         self.finished = self.finished.saturating_add(other.finished);
+        self.delaying_moves = self.delaying_moves.saturating_add(other.delaying_moves);
         self.oldest_wait_ms = self.oldest_wait_ms.max(other.oldest_wait_ms);
     }
 }

@@ -75,6 +75,10 @@ pub(crate) enum Input {
     Flushing,
     /// An [`Action::Refill`] has ended.
     Refilled(RefillRequest, RefillOutcome),
+    /// How long a planned handoff waits for the partition's running jobs. Zero, for no wait, until this is given.
+    JobGrace(Duration),
+    /// No job is running any more in the grace that this [`Action::BeginGrace`] began.
+    JobsEnded { op: OpId, partition: PartitionId },
     /// The queue of requests parked for a handoff has reached three quarters of its limit.
     Pressure { partition: PartitionId },
     /// The transfer of a partition's state has failed, or the handoff's target has acknowledged this many bytes.
@@ -242,6 +246,10 @@ pub(crate) enum Action {
     /// later epoch has. If this epoch's owner has, that owner is asked first, because it may be adding this node to the
     /// in-sync set right now. Its reply counts only if nothing else arrived from it in the meantime.
     Copy { partition: PartitionId, epoch: Epoch, wanted: bool },
+    /// Start no more of the partition's jobs in this epoch. Yields [`Input::JobsEnded`].
+    BeginGrace { op: OpId, partition: PartitionId, epoch: Epoch },
+    /// Start the partition's jobs again, because it stays here for now.
+    CancelGrace { partition: PartitionId },
     /// Send a handoff's target the entries that its replica lacks. Yields [`Input::Refilled`] within a time limit.
     Refill(RefillRequest),
     /// Say whether this node may have to take the partition over, so that its replica is not evicted meanwhile.

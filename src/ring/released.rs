@@ -158,7 +158,7 @@ impl Input {
 }
 
 impl Action {
-    /// `None` for an action that only the built-in cache needs.
+    /// `None` for an action that only a built-in service needs.
     pub(super) fn from_internal(action: io::Action) -> Option<Self> {
         Some(match action {
             io::Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout, .. } => {
@@ -186,6 +186,7 @@ impl Action {
             io::Action::Emit(event) => Self::Emit(event),
             io::Action::Finish(outcome) => Self::Finish(outcome),
             io::Action::Refill(_) | io::Action::Vacancy { .. } => return None,
+            io::Action::BeginGrace { .. } | io::Action::CancelGrace { .. } => return None,
         })
     }
 }

@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use super::{ExecutedNow, Grant, MemoryHooks, MemoryUsage, Request, ServiceError, UpcomingKey};
 use crate::types::{NodeName, PartitionId, Version};
@@ -26,6 +27,7 @@ pub struct BuiltinHooks<'a> {
     pub(crate) persistence: Option<&'a dyn PersistenceHooks>,
     pub(crate) memory: Option<&'a dyn MemoryHooks>,
     pub(crate) stored_state: Option<&'a dyn StoredStateHooks>,
+    pub(crate) jobs: Option<&'a dyn JobHooks>,
     /// Sizes the replication logs of a service that never evicts, and so does not implement `Service::memory`.
     pub(crate) memory_bytes: Option<u64>,
     /// Whether a node whose write-ahead log fails gives up its partitions, and leaves the in-sync sets.
@@ -85,6 +87,17 @@ pub(crate) trait MembershipHooks: Sync {
 /// Lets commands check that a node has room for further partitions of a service that never evicts.
 pub(crate) trait StoredStateHooks: Sync {
     fn usage(&self) -> MemoryUsage;
+}
+
+/// Lets a planned handoff wait for work that runs outside any request. The methods must not block.
+pub(crate) trait JobHooks: Sync {
+    /// The longest wait.
+    fn grace(&self) -> Duration;
+
+    /// Starts no more jobs under this grant. The result is ready once none is running, or the grace is cancelled.
+    fn begin_grace(&self, grant: &Grant) -> BoxFuture<'static, ()>;
+
+    fn cancel_grace(&self, partition: PartitionId);
 }
 
 /// Decides about requests whose key is busy. The methods are called under a lock, and must not block.

@@ -112,17 +112,27 @@ impl fmt::Debug for Gate {
 pub struct Validity {
     revoked: AtomicBool,
     started: AtomicBool,
+    is_takeover: AtomicBool,
     gate: Arc<Gate>,
 }
 
 impl Validity {
     /// Creates a validity that holds while the gate is open, until it is revoked.
     pub fn new(gate: Arc<Gate>) -> Arc<Self> {
-        Arc::new(Self { revoked: AtomicBool::new(false), started: AtomicBool::new(false), gate })
+        Arc::new(Self {
+            revoked: AtomicBool::new(false),
+            started: AtomicBool::new(false),
+            is_takeover: AtomicBool::new(false),
+            gate,
+        })
     }
 
     pub(crate) fn mark_started(&self) {
         self.started.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn mark_takeover(&self) {
+        self.is_takeover.store(true, Ordering::SeqCst);
     }
 
     /// Revokes the grant permanently.
@@ -214,6 +224,11 @@ impl Grant {
     /// again if the node renews its lease.
     pub fn is_revoked(&self) -> bool {
         self.validity.revoked.load(Ordering::SeqCst)
+    }
+
+    /// Whether the partition was recovered from its replicas, and not handed off. Its last owner may have crashed.
+    pub(crate) fn is_takeover(&self) -> bool {
+        self.validity.is_takeover.load(Ordering::SeqCst)
     }
 
     /// Like `is_current`, given a reading of the gate's clock.

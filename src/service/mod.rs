@@ -24,8 +24,8 @@ use serde::de::DeserializeOwned;
 #[doc(hidden)]
 pub use builtin::BuiltinHooks;
 pub(crate) use builtin::{
-    FastPathHooks, KeyQueueHooks, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks, SETTINGS_LABEL,
-    StoredStateHooks,
+    FastPathHooks, JobHooks, KeyQueueHooks, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks,
+    SETTINGS_LABEL, StoredStateHooks,
 };
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};

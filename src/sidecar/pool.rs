@@ -117,12 +117,18 @@ pub(super) struct WorkerConnection {
 }
 
 impl WorkerConnection {
-    async fn open(url: Uri) -> Result<Self, BoxError> {
+    async fn open(url: Uri, buffer_max_bytes: Option<usize>) -> Result<Self, BoxError> {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
 
-        let (sender, driver) =
-            http1::Builder::new().title_case_headers(true).handshake(connector.oneshot(url).await?).await?;
+        let mut builder = http1::Builder::new();
+        builder.title_case_headers(true);
+
+        if let Some(bytes) = buffer_max_bytes {
+            builder.max_buf_size(bytes);
+        }
+
+        let (sender, driver) = builder.handshake(connector.oneshot(url).await?).await?;
         Ok(Self { sender, driver: ConnectionDriver(Some(Box::new(driver))), idle_since: None })
     }
 
@@ -197,6 +203,8 @@ impl WorkerConnection {
 /// Has as many connections as there were concurrent requests in the last second. The callers limit those.
 pub(super) struct ConnectionPool {
     url: Uri,
+    /// For each connection. `None` allows about 400 KiB.
+    buffer_max_bytes: Option<usize>,
     /// The most recently used is last.
     idle: Mutex<VecDeque<WorkerConnection>>,
     /// The requests that `exchange_work` has given up, and that the worker may still be working on. Each task returns
@@ -227,7 +235,18 @@ impl Drop for AbandonOnDrop<'_> {
 
 impl ConnectionPool {
     pub(super) fn new(url: Uri) -> Self {
-        Self { url, idle: Mutex::default(), abandoned: Mutex::default(), connections_opened: AtomicU64::new(0) }
+        Self {
+            url,
+            buffer_max_bytes: None,
+            idle: Mutex::default(),
+            abandoned: Mutex::default(),
+            connections_opened: AtomicU64::new(0),
+        }
+    }
+
+    /// This also limits the head of a response.
+    pub(super) fn with_buffer_limit(self, bytes: usize) -> Self {
+        Self { buffer_max_bytes: Some(bytes), ..self }
     }
 
     /// While this count stays the same, no new process of the worker has been reached.
@@ -308,7 +327,8 @@ impl ConnectionPool {
             return Ok(connection);
         }
 
-        let connection = Box::pin(WorkerConnection::open(self.url.clone())).await.map_err(|error| ExchangeError {
+        let opening = Box::pin(WorkerConnection::open(self.url.clone(), self.buffer_max_bytes));
+        let connection = opening.await.map_err(|error| ExchangeError {
             reason: format!("cannot connect to the worker: {}", root_cause(&*error)),
             kind: ExchangeErrorKind::NotSent,
         })?;

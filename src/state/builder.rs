@@ -35,12 +35,15 @@ const QUOTA_MIN_BYTES: u64 = 4096;
 const DEFAULT_DEDUP_WINDOW: Duration = Duration::from_secs(600);
 pub(crate) const DEDUP_WINDOWS: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3600);
+const DEFAULT_JOB_GRACE: Duration = Duration::from_secs(20);
+/// No attempt takes longer.
+pub(crate) const JOB_GRACE_MAX: Duration = Duration::from_secs(24 * 3600);
 const DEFAULT_BACKGROUND_CONCURRENCY: usize = 64;
 /// Only a bound, so that deleted state leaves the disk. The size of the log starts most rounds of snapshots.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit for one change, if the NATS server's `max_payload` allows it.
-const CHANGE_MAX_BYTES: usize = 768 * 1024;
+pub(crate) const CHANGE_MAX_BYTES: usize = 768 * 1024;
 /// Space in a message for the envelope and framing of a change.
 const MESSAGE_OVERHEAD_BYTES: usize = 5 * 1024;
 
@@ -50,6 +53,7 @@ pub(crate) struct StateSettings {
     pub(crate) memory_bytes: u64,
     pub(crate) quota_bytes: Option<u64>,
     pub(crate) dedup_window: Duration,
+    pub(crate) job_grace: Duration,
     pub(crate) publish: Vec<String>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) sync: bool,
@@ -71,6 +75,7 @@ impl Default for StateSettings {
             memory_bytes: DEFAULT_MEMORY_BYTES,
             quota_bytes: None,
             dedup_window: DEFAULT_DEDUP_WINDOW,
+            job_grace: DEFAULT_JOB_GRACE,
             publish: Vec::new(),
             data_dir: None,
             sync: false,
@@ -141,7 +146,14 @@ impl<H: StateHandler> Stateful<H> {
     pub fn jobs(mut self, limits: impl IntoIterator<Item = (&'static str, usize)>) -> Self {
         let limits = limits.into_iter().map(|(operation, limit)| (operation.to_owned(), limit));
 
-        Arc::make_mut(&mut self.handler.job_limits).extend(limits);
+        Arc::make_mut(&mut self.handler.job_limits).by_operation.extend(limits);
+        self
+    }
+
+    /// How long a planned move waits for the partition's running jobs; 20 s by default, and at most a day. The partition
+    /// serves turns meanwhile, but starts no jobs. The next owner repeats those that take longer. Zero turns this off.
+    pub fn job_grace(mut self, grace: Duration) -> Self {
+        self.settings.job_grace = grace.min(JOB_GRACE_MAX);
         self
     }
 
@@ -380,6 +392,8 @@ impl StateSettings {
         let change_max_bytes = CHANGE_MAX_BYTES.min(node.max_payload_bytes.saturating_sub(MESSAGE_OVERHEAD_BYTES));
         let account = MemoryAccount::new(self.memory_bytes, quota_bytes);
 
+        let job_grace = if handler.may_have_jobs() { self.job_grace } else { Duration::ZERO };
+
         let executor = TurnExecutor {
             recent_turns: RecentTurns::new(Arc::clone(&node.clock)),
             store: Arc::new(StateStore::new(node.partitions, node.clock, account, change_max_bytes)),
@@ -396,6 +410,7 @@ impl StateSettings {
             executor,
             node: node.name,
             own_quota_bytes: quota_bytes,
+            job_grace,
             forward_headers: self.forward_headers.clone(),
             settings_label: self.settings_label.clone(),
             consumer: OnceLock::new(),
@@ -428,7 +443,10 @@ impl StateSettings {
             return invalid("operation", format!("'{operation}'"), "up to 64 letters, digits, '-' and '_'");
         }
 
-        if let Some(operation) = handler.job_limits().keys().find(|operation| check_job_operation(operation).is_err()) {
+        let job_limits = handler.job_limits();
+        if let Some(operation) =
+            job_limits.by_operation.keys().find(|operation| check_job_operation(operation).is_err())
+        {
             return invalid("job operation", format!("'{operation}'"), "up to 64 letters, digits, '-' and '_'");
         }
 

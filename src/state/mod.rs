@@ -82,14 +82,15 @@ pub use watch::hub::ReplyStream;
 
 #[cfg(feature = "cli")]
 pub(crate) use self::{
-    api::handler::{JobLimits, RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
+    api::handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
+    api::job_limits::JobLimits,
     api::turn::{RequestedSend, TimerUpdate, TurnEffects, Update},
     backup::plan::{FileSummary, ImportPlan},
     backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus},
-    builder::{DEDUP_WINDOWS, StateSettings},
+    builder::{CHANGE_MAX_BYTES, DEDUP_WINDOWS, JOB_GRACE_MAX, StateSettings},
     data::frozen::{JobItem, KeyItem, SendItem},
     data::imported::SourcePosition,
-    data::job::{DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobSpec, check_job_operation},
+    data::job::{DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobSpec, PROGRESS_MAX_BYTES, check_job_operation},
     data::rows::{MessageId, OutgoingMessage},
     data::timers::{NAMED_TIMERS_MAX, check_timer_name},
     jobs::api::{JobCrash, JobErrorKind},
@@ -98,6 +99,7 @@ pub(crate) use self::{
     protocol::operation::InternalOperation,
     service::{STATE_KIND, StateService},
     turns::stats::StateStats,
+    watch::cursor::Cursor,
     watch::event::SharedEvent,
     watch::wire::aligned_delay,
 };

@@ -9,13 +9,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use tokio::sync::Semaphore;
 
 use super::backup::{export, import};
 use super::data::due::DueKind;
 use super::data::ids::PORTABLE_IDS;
 use super::data::quota::{Quota, QuotaSetting};
+use super::jobs::{crash_notes, grace};
 use super::messages::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::operator::queries;
 use super::partition::durability::{CommitRule, commit_wait, sync_problem};
@@ -29,12 +30,12 @@ use super::watch;
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
-    BoxError, BuiltinHooks, CallerHeaders, Chunks, CopyChunks, Form, Grant, KeyQueueHooks, MembershipHooks,
+    BoxError, BuiltinHooks, CallerHeaders, Chunks, CopyChunks, Form, Grant, JobHooks, KeyQueueHooks, MembershipHooks,
     MemoryUsage, PlainHeaders, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
     StoredStateHooks,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version, describe_bytes};
+use crate::types::{CRASH_NOTES, DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version, describe_bytes};
 
 /// The kind of a stateful ring, which no other service may join.
 pub(crate) const STATE_KIND: &str = "state";
@@ -67,6 +68,7 @@ pub(crate) struct StateService {
     pub(super) node: NodeName,
     /// This node's setting. The quota in force is the smallest of all members.
     pub(super) own_quota_bytes: u64,
+    pub(super) job_grace: Duration,
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
     pub(super) settings_label: Option<String>,
@@ -82,7 +84,11 @@ impl StateService {
     pub(crate) fn stats(&self) -> StateStats {
         let TurnExecutor { store, counters, handler, .. } = &self.executor;
         let member_without = |label| self.executor.ring().and_then(|ring| ring.member_without_label(label));
-        let older = OlderMembers { without_sends: member_without(SENDS), without_jobs: member_without(JOBS) };
+        let older = OlderMembers {
+            without_sends: member_without(SENDS),
+            without_jobs: member_without(JOBS),
+            without_crash_notes: member_without(CRASH_NOTES),
+        };
 
         let mut stats = StateStats::collect(store, counters, &handler.job_limits(), &older);
         stats.watches = self.open_watches.load(Ordering::Relaxed);
@@ -143,8 +149,13 @@ impl StateService {
             Some(Operation::Undelivered) => queries::find_undelivered(store, grant, payload)?,
             Some(Operation::Failing) => queries::list_failing(executor, consumer, grant, payload)?,
             Some(
-                repair
-                @ (Operation::Set | Operation::Delete | Operation::Skip | Operation::Discard | Operation::Import),
+                repair @ (Operation::Set
+                | Operation::Delete
+                | Operation::Skip
+                | Operation::Discard
+                | Operation::CancelJob
+                | Operation::RetryJob
+                | Operation::Import),
             ) => Box::pin(executor.repair(repair, grant, &request)).await?,
             Some(Operation::Census) => export::census(executor, grant, payload, consumer.is_some())?,
             Some(Operation::Hold) => export::hold(store, grant, payload)?,
@@ -170,6 +181,11 @@ impl Service for StateService {
     }
 
     async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
+        for grant in grants.iter().filter(|_| reason == Release::Handoff) {
+            grace::end_for_handoff(&self.executor.store, grant);
+            crash_notes::record_handoff(&self.executor, grant);
+        }
+
         if reason == Release::Handoff && !self.executor.publish_rules.patterns.is_empty() {
             let finished = grants.iter().map(|grant| finish_publishing(&self.executor.store, grant));
             let _ = tokio::time::timeout(RELEASE_PUBLISH_TIMEOUT, join_all(finished)).await;
@@ -287,6 +303,7 @@ impl Service for StateService {
             key_queue: Some(self),
             plain_headers: Some(self),
             stored_state: Some(self),
+            jobs: Some(self),
             memory_bytes: Some(self.executor.store.account.memory_bytes()),
             needs_working_log: true,
             ..BuiltinHooks::default()
@@ -314,6 +331,20 @@ impl KeyQueueHooks for StateService {
     /// A turn commits in its last step. A caller with its own ID could still fetch a late outcome.
     fn is_cancellable(&self, request: &Request) -> bool {
         request.form == Form::Native && request.once.is_some_and(|dedup| dedup.id.is_generated())
+    }
+}
+
+impl JobHooks for StateService {
+    fn grace(&self) -> Duration {
+        self.job_grace
+    }
+
+    fn begin_grace(&self, grant: &Grant) -> BoxFuture<'static, ()> {
+        grace::begin(&self.executor.store, grant)
+    }
+
+    fn cancel_grace(&self, partition: PartitionId) {
+        grace::cancel(&self.executor.store, partition);
     }
 }
 
@@ -353,7 +384,7 @@ impl PlainHeaders for StateService {
 impl MembershipHooks for StateService {
     fn labels(&self) -> Vec<String> {
         let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)];
-        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS, JOBS].map(str::to_owned));
+        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS, JOBS, CRASH_NOTES].map(str::to_owned));
         labels.extend(self.settings_label.clone());
 
         if self.executor.commit_rule == CommitRule::Synced {

@@ -452,6 +452,18 @@ guards! {
     ///
     /// Without it: a result arrives after its job was cancelled.
     CancelDropsResult = "cancel-drops-result",
+    /// A planned handoff waits for the partition's running jobs (`ring::machine::partition::grace`).
+    ///
+    /// Without it: a deploy repeats short jobs.
+    JobGrace = "job-grace",
+    /// An attempt waits until its crash note would survive a power failure (`state::jobs::runner`).
+    ///
+    /// Without it: a job kills one node after another.
+    CrashNoteFirst = "crash-note-first",
+    /// A watcher's cursor changes only once it has taken the reply (`state::watch::watchers`).
+    ///
+    /// Without it: a slow watcher misses entries.
+    CursorAfterTake = "cursor-after-take",
     /// The reply of a watched read waits until the state that it has seen is committed (`state::service`).
     ///
     /// Without it: a watcher sees a change that is lost with its owner.

@@ -63,7 +63,7 @@ const STATE: &str = concat!(include_str!("state/mod.rs"), include_str!("state/re
 const SENDS: &str = include_str!("sends/mod.rs");
 const JOBS: &str = include_str!("jobs/mod.rs");
 const DISKS: &str = include_str!("disks/mod.rs");
-const WATCHES: &str = include_str!("watches.rs");
+const WATCHES: &str = concat!(include_str!("watches.rs"), include_str!("watch_cursors.rs"));
 /// Source of the stream consumers' guard tests.
 const STREAMS: &str = include_str!("streams/mod.rs");
 /// Source of the server's unit tests.
@@ -173,6 +173,9 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::OutcomeOfCurrentAttempt, ByJobs),
     (Guard::ResultEndsJob, ByJobs),
     (Guard::CancelDropsResult, ByJobs),
+    (Guard::JobGrace, ByJobs),
+    (Guard::CrashNoteFirst, ByJobs),
+    (Guard::CursorAfterTake, ByWatches),
     (Guard::WatchAfterCommit, ByWatches),
     (Guard::WatchStartsFresh, ByWatches),
     (Guard::WatchFollowsOwner, ByWatches),

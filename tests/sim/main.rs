@@ -47,6 +47,7 @@ mod service;
 mod state;
 mod streams;
 mod values;
+mod watch_cursors;
 mod watches;
 mod ways;
 mod workers;

@@ -1,11 +1,12 @@
-//! Combines the nodes' reports on their jobs, for `status`.
+//! Combines the nodes' reports on their jobs, for `status` and `drain`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::survey::RingSurvey;
 use crate::cli::common::output::one_line;
-use crate::health::JobCounts;
+use crate::health::{Health, JobCounts};
+use crate::types::NodeName;
 
 /// The jobs of the whole ring, by operation.
 pub(super) fn totals(survey: &RingSurvey) -> BTreeMap<&str, JobCounts> {
@@ -20,7 +21,7 @@ pub(super) fn totals(survey: &RingSurvey) -> BTreeMap<&str, JobCounts> {
 
 /// `charge: 20 running, 135 waiting, the oldest for 42s`.
 pub(super) fn describe(operation: &str, counts: &JobCounts) -> String {
-    let JobCounts { running, waiting, finished, oldest_wait_ms } = *counts;
+    let JobCounts { running, waiting, finished, oldest_wait_ms, delaying_moves } = *counts;
     let mut text = format!("{}: {running} running, {waiting} waiting", one_line(operation));
 
     if let seconds @ 1.. = oldest_wait_ms / 1000 {
@@ -31,5 +32,16 @@ pub(super) fn describe(operation: &str, counts: &JobCounts) -> String {
         text += &format!(", {finished} with a pending result");
     }
 
+    if delaying_moves > 0 {
+        text += &format!("; moves wait for {delaying_moves} running");
+    }
+
     text
+}
+
+/// The running jobs for which the node's moves are waiting, by operation.
+pub(super) fn delaying_moves_of(node: &NodeName, health: Health) -> BTreeMap<String, u64> {
+    let jobs = health.load.into_iter().filter(|load| load.node == *node).flat_map(|load| load.jobs);
+
+    jobs.map(|(operation, counts)| (operation, counts.delaying_moves)).filter(|(_, count)| *count > 0).collect()
 }

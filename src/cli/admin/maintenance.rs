@@ -1,19 +1,23 @@
 //! `drain`, `cordon`, `uncordon` and `safe-to-stop`: operations on one node.
 
+use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use futures::StreamExt;
+use futures::{Stream, StreamExt, stream};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
 use super::change::ChangeArgs;
+use super::{alerts, jobs};
 use crate::admin::{Admin, AdminError, DrainOptions, DrainStep, DrainSteps, Reason, Safety};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
-use crate::cli::common::output::{CommandResult, Output, print_warning};
+use crate::cli::common::output::{CommandResult, Output, one_line, print_warning};
 use crate::cli::common::signals::Signals;
 use crate::cli::common::status_text::format_elapsed;
+use crate::state::STATE_KIND;
 use crate::types::{BootClock, Clock, NodeName, RingName};
 
 pub(in crate::cli) const CORDON_EXAMPLES: &str = "\
@@ -29,7 +33,7 @@ pub(in crate::cli) const DRAIN_EXAMPLES: &str = "\
 Has the same effect as sending SIGTERM to the node: it hands off its partitions and their data to
 other nodes, then exits with code 0. This command waits until the node has left. It exits with
 code 8 if the drain fails or takes longer than --for. Ctrl-C stops waiting (code 130) but does not
-stop the drain.
+stop the drain. A stateful node first gives its running jobs up to its --job-grace to end.
 
 Without --force, it exits with code 11 and leaves the node running if no other node can take the
 partitions, or if too few replicas would remain for the ring's consistency level. If only requests
@@ -52,6 +56,11 @@ Examples:
 
 /// Interval for redrawing the elapsed time.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+/// Nodes report their jobs no more often.
+const JOBS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of running jobs that a drain waits for, by operation.
+type AwaitedJobs = BTreeMap<String, u64>;
 
 #[derive(Args)]
 pub(in crate::cli) struct NodeArgs {
@@ -91,6 +100,8 @@ pub(in crate::cli) struct DrainArgs {
 struct TimedStep<'a> {
     #[serde(flatten)]
     step: &'a DrainStep,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    awaited_jobs: &'a AwaitedJobs,
     elapsed_seconds: f64,
 }
 
@@ -148,16 +159,25 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
     let mut output = args.client.output();
     let admin = args.client.admin().await?;
     let warnings = admin.stop_warnings(&args.node).await?;
+    let is_stateful = admin.exclusive_kind().await?.as_deref() == Some(STATE_KIND);
     let steps = start_drain(&admin, &args).await?;
     print_warnings(&warnings);
 
+    let awaited_jobs = stream::repeat(()).take(if is_stateful { usize::MAX } else { 0 }).then(|()| poll_jobs(&args));
+
     tokio::select! {
-        result = follow(steps, &args.node, &args.client.platform, &mut output) => result,
+        result = follow(steps, awaited_jobs, &args.node, &args.client.platform, &mut output) => result,
         _ = signals.next() => {
             let message = format!("stopped waiting; {} continues to drain", args.node);
             Err(CliError::new(Code::Interrupted, message).into())
         }
     }
+}
+
+async fn poll_jobs(args: &DrainArgs) -> AwaitedJobs {
+    tokio::time::sleep(JOBS_POLL_INTERVAL).await;
+
+    jobs::delaying_moves_of(&args.node, alerts::health_or_default(&args.client).await)
 }
 
 /// Adds the reason if the drain is rejected for lack of memory or of working logs.
@@ -174,10 +194,18 @@ async fn start_drain(admin: &Admin, args: &DrainArgs) -> Result<DrainSteps, CliE
     Ok(result?)
 }
 
-/// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.
-async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output: &mut Output) -> CommandResult {
+/// Prints each step as it arrives, and repeats the last if the awaited jobs change. On a terminal, also keeps the
+/// elapsed time up to date.
+async fn follow(
+    mut steps: DrainSteps,
+    awaited_jobs: impl Stream<Item = AwaitedJobs>,
+    node: &NodeName,
+    ring: &RingName,
+    output: &mut Output,
+) -> CommandResult {
     let started = BootClock.now();
-    let mut progress = DrainProgressLine { node, remaining: 0, total: 0 };
+    let mut awaited_jobs = pin!(awaited_jobs.fuse());
+    let mut progress = DrainProgressLine { node, remaining: 0, total: 0, awaited_jobs: AwaitedJobs::new() };
     let mut redraw = tokio::time::interval(REDRAW_INTERVAL);
 
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -185,7 +213,14 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output:
     loop {
         let step = tokio::select! {
             step = steps.next() => step,
-            _ = redraw.tick(), if output.redraws() && progress.total > 0 => {
+            Some(jobs) = awaited_jobs.next(), if progress.remaining > 0 => {
+                if std::mem::replace(&mut progress.awaited_jobs, jobs) == progress.awaited_jobs {
+                    continue;
+                }
+
+                Some(Ok(DrainStep::Progress { left: progress.remaining, of: progress.total }))
+            }
+            _ = redraw.tick(), if output.redraws() && !output.json && progress.total > 0 => {
                 output.progress(&progress.text(BootClock.now().since(started)))?;
                 continue;
             }
@@ -196,16 +231,14 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output:
             return Err(CliError::internal("cannot follow the drain", "progress updates stopped").into());
         };
 
+        progress.apply(&step);
+
         match step {
-            _ if output.json => output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?,
-            DrainStep::Acknowledged { partitions, .. } => {
-                progress = DrainProgressLine { node, remaining: partitions, total: partitions };
-                output.progress(&progress.text(elapsed))?;
+            _ if output.json => {
+                let awaited_jobs = &progress.awaited_jobs;
+                output.document(&TimedStep { step: &step, awaited_jobs, elapsed_seconds: elapsed.as_secs_f64() })?;
             }
-            DrainStep::Progress { left, of } => {
-                progress = DrainProgressLine { node, remaining: left, total: of };
-                output.progress(&progress.text(elapsed))?;
-            }
+            DrainStep::Acknowledged { .. } | DrainStep::Progress { .. } => output.progress(&progress.text(elapsed))?,
             DrainStep::Left { .. } => {
                 output.line(&format!("{node} has left after {} (ring '{ring}')", format_elapsed(elapsed)))?;
             }
@@ -223,12 +256,31 @@ struct DrainProgressLine<'a> {
     remaining: usize,
     /// Partitions that it owned when the drain began.
     total: usize,
+    awaited_jobs: AwaitedJobs,
 }
 
 impl DrainProgressLine<'_> {
+    fn apply(&mut self, step: &DrainStep) {
+        (self.remaining, self.total) = match *step {
+            DrainStep::Acknowledged { partitions, .. } => (partitions, partitions),
+            DrainStep::Progress { left, of } => (left, of),
+            DrainStep::Left { .. } => (0, self.total),
+        };
+
+        if self.remaining == 0 {
+            self.awaited_jobs.clear();
+        }
+    }
+
     fn text(&self, elapsed: Duration) -> String {
-        let Self { node, remaining, total } = self;
-        format!("draining {node}: {remaining} of {total} partitions left, {}", format_elapsed(elapsed))
+        let Self { node, remaining, total, awaited_jobs } = self;
+        let text = format!("draining {node}: {remaining} of {total} partitions left, {}", format_elapsed(elapsed));
+        if awaited_jobs.is_empty() {
+            return text;
+        }
+
+        let counts = Vec::from_iter(awaited_jobs.iter().map(|(operation, count)| format!("{count} {operation}")));
+        one_line(&format!("{text}; waiting for running jobs: {}", counts.join(", ")))
     }
 }
 
@@ -250,7 +302,8 @@ mod tests {
     async fn follow_and_capture(steps: DrainSteps, mode: OutputMode) -> (CommandResult, String) {
         let captured = CapturedOutput::default();
         let ring = RingName::new("shop").unwrap();
-        let result = follow(steps, &NodeName::new("a").unwrap(), &ring, &mut captured.output(mode)).await;
+        let result =
+            follow(steps, stream::empty(), &NodeName::new("a").unwrap(), &ring, &mut captured.output(mode)).await;
 
         (result, captured.text())
     }

@@ -30,6 +30,7 @@ Examples:
   nats-ring state get cart:7 --platform shop --json | jq .timer
   nats-ring state watch cart:7 total --platform shop
   nats-ring state set cart:7 '{\"items\":[]}' --platform shop
+  nats-ring state cancel order:7 payment --platform shop
   nats-ring state delete cart:7 --platform shop";
 
 const PAGE_KEYS: usize = 1000;
@@ -55,6 +56,10 @@ enum StateCommand {
     /// Discard a key's message that no stream accepts, or else its failing send or job result, and keep its state.
     /// After a timeout, a stream may have the message already
     Skip(StateSkipArgs),
+    /// End a waiting or running job. Its key gets a result with an error
+    Cancel(JobArgs),
+    /// End the delay of a waiting job, so that it runs now
+    Retry(JobArgs),
 }
 
 #[derive(Args)]
@@ -99,6 +104,9 @@ struct WatchStateArgs {
     /// The read's body
     #[arg(value_name = "JSON", allow_negative_numbers = true)]
     body: Option<String>,
+    /// Pass this cursor in the read's body, and then that of each reply; begin with null
+    #[arg(long, value_name = "JSON", allow_negative_numbers = true)]
+    cursor: Option<String>,
     /// Stop after this many replies or rejections
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
@@ -131,6 +139,14 @@ struct StateSkipArgs {
     all_sends: bool,
 }
 
+#[derive(Args)]
+struct JobArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    /// The job's name, as 'state get --explain' shows it
+    job: String,
+}
+
 pub(in crate::cli) async fn run(args: StateArgs) -> CommandResult {
     match args.command {
         StateCommand::List(args) => list(args).await,
@@ -140,6 +156,8 @@ pub(in crate::cli) async fn run(args: StateArgs) -> CommandResult {
         StateCommand::Delete(args) => delete(args).await,
         StateCommand::Skip(StateSkipArgs { target, all_sends: false }) => skip(target).await,
         StateCommand::Skip(StateSkipArgs { target, all_sends: true }) => discard_sends(target).await,
+        StateCommand::Cancel(args) => cancel_job(args).await,
+        StateCommand::Retry(args) => retry_job(args).await,
     }
 }
 
@@ -248,6 +266,7 @@ fn describe_job(job: &JobReport) -> String {
     parts.extend(job.progress.as_ref().map(|progress| format!("progress {progress}")));
     parts.extend(job.last_error.as_ref().map(|error| match job.stage {
         JobStage::Finished => error.clone(),
+        _ if job.attempts == 0 => error.clone(),
         _ => format!("attempt {} failed: {error}", job.attempts),
     }));
 
@@ -270,13 +289,19 @@ fn describe_waiting(work: &WaitingWork) -> String {
     }
 }
 
-async fn watch(WatchStateArgs { target, operation, body, count }: WatchStateArgs) -> CommandResult {
+async fn watch(WatchStateArgs { target, operation, body, cursor, count }: WatchStateArgs) -> CommandResult {
     if let Some(Err(error)) = body.as_deref().map(serde_json::from_str::<&RawValue>) {
         return Err(CliError::new(Code::Usage, format!("the body is not valid JSON: {error}")).into());
     }
 
     let state = connect(&target.client).await?;
-    let mut replies = state.watch(&target.key, &operation, body.unwrap_or_default()).await.map_err(call_failure)?;
+    let body = body.unwrap_or_default();
+
+    let replies = match cursor {
+        Some(cursor) => state.watch_from(&target.key, &operation, body, &cursor).await,
+        None => state.watch(&target.key, &operation, body).await,
+    };
+    let mut replies = replies.map_err(call_failure)?;
 
     let mut signals = Signals::listen()?;
     let mut output = target.client.output();
@@ -356,8 +381,8 @@ async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
         let advice = match waiting.into_iter().find_map(|work| work.waits_for) {
             Some(other) => format!("it only waits for room to send to key '{}', so look at that key", one_line(&other)),
             None => {
-                "for a consumed message that fails, use 'nats-ring stream skip', and for a timer or job, fix the worker \
-                 or the state"
+                "for a consumed message that fails, use 'nats-ring stream skip', for a job 'nats-ring state cancel', and for \
+                 a timer, fix the worker or the state"
                     .to_owned()
             }
         };
@@ -389,7 +414,47 @@ async fn discard_sends(KeyArgs { key, client }: KeyArgs) -> CommandResult {
     client.output().document_or_line(&json!({ "key": key, "skipped": true, "sends": count }), &text)
 }
 
-/// A skip waits for the key's running turn, and the key that needs one often has a handler that hangs.
+async fn cancel_job(args: JobArgs) -> CommandResult {
+    let JobArgs { target: KeyArgs { key, client }, job } = &args;
+    let state = connect(client).await?;
+
+    if !state.cancel_job(key, job).await.map_err(repair_failure)? {
+        return Err(explain_unchanged_job(&state, &args).await.into());
+    }
+
+    let text = format!("cancelled the job '{job}' of key '{key}' in ring '{}'", client.platform);
+    client.output().document_or_line(&json!({ "key": key, "job": job, "cancelled": true }), &one_line(&text))
+}
+
+async fn retry_job(args: JobArgs) -> CommandResult {
+    let JobArgs { target: KeyArgs { key, client }, job } = &args;
+    let state = connect(client).await?;
+
+    if !state.retry_job(key, job).await.map_err(repair_failure)? {
+        return Err(explain_unchanged_job(&state, &args).await.into());
+    }
+
+    let text = format!("the job '{job}' of key '{key}' in ring '{}' is due now", client.platform);
+    client.output().document_or_line(&json!({ "key": key, "job": job, "due": true }), &one_line(&text))
+}
+
+async fn explain_unchanged_job(state: &StateClient, args: &JobArgs) -> CliError {
+    let JobArgs { target: KeyArgs { key, client }, job } = args;
+    let jobs = state.inspect(key).await.map(|report| report.jobs).unwrap_or_default();
+    let names = Vec::from_iter(jobs.iter().map(|other| format!("'{}'", other.name)));
+
+    let reason = match jobs.iter().find(|other| other.name == *job).map(|found| found.stage) {
+        Some(JobStage::Finished) => "has finished, and waits for the turn of its result".to_owned(),
+        Some(_) => "is running".to_owned(),
+        None if names.is_empty() => "does not exist".to_owned(),
+        None => format!("does not exist; the key has {}", names.join(", ")),
+    };
+
+    let message = format!("nothing was changed: the job '{job}' of key '{key}' in ring '{}' {reason}", client.platform);
+    CliError::new(Code::NotFound, one_line(&message))
+}
+
+/// A repair waits for the key's running turn, and the key that needs one often has a handler that hangs.
 fn repair_failure(error: CallError) -> CliError {
     if error.code() != ErrorCode::Unavailable.as_str() {
         return call_failure(error);

@@ -11,7 +11,7 @@ use crate::config::{ResolvedSettings, SETTINGS, Setting, SettingGroup, SettingSc
 use crate::consumer::{ConsumerError, StreamOptions, is_subject_pattern};
 use crate::rpc::WRITE_TIMEOUT;
 use crate::sidecar::{CallLimits, Passthrough, WorkerUrl};
-use crate::state::{DEDUP_WINDOWS, StateSettings};
+use crate::state::{DEDUP_WINDOWS, JOB_GRACE_MAX, StateSettings};
 
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each call takes a connection, and so a local port.
@@ -129,6 +129,7 @@ fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<Stat
     Ok(StateSettings {
         quota_bytes: settings.optional("state-quota", parse::state_quota)?,
         dedup_window: settings.value("dedup-window", dedup_window)?,
+        job_grace: settings.value("job-grace", job_grace)?,
         publish: settings.optional("publish", subject_patterns)?.unwrap_or_default(),
         sync: settings.value("sync", parse::boolean)?,
         // A backlog of timers and sends must leave the worker free for calls.
@@ -140,6 +141,10 @@ fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<Stat
 
 fn dedup_window(text: &str) -> Result<Duration, String> {
     parse::duration(text, "expected a duration from 10s to 7d", DEDUP_WINDOWS)
+}
+
+fn job_grace(text: &str) -> Result<Duration, String> {
+    parse::duration(text, "expected a duration from 0s to 1d", Duration::ZERO..=JOB_GRACE_MAX)
 }
 
 fn subject_patterns(text: &str) -> Result<Vec<String>, String> {

@@ -92,8 +92,8 @@ pub(in crate::http) fn stateful_document() -> Value {
 
 #[cfg(feature = "cli")]
 fn reply_watch() -> Value {
-    let body = query("body", json!({ "type": "string" }));
-    let parameters = json!([required("operation", "path", "string"), required("key", "query", "string"), body]);
+    let [body, cursor] = ["body", "cursor"].map(|name| query(name, json!({ "type": "string" })));
+    let parameters = json!([required("operation", "path", "string"), required("key", "query", "string"), body, cursor]);
 
     let mut watch = json_operation("watch", "Follow the reply of a read", parameters, &INPUT_ERRORS);
     watch["responses"]["200"] = json!({ "description": "Server-sent events", "content": { "text/event-stream": {} } });

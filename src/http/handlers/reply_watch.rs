@@ -15,13 +15,14 @@ use futures::{StreamExt, stream};
 
 use super::stateful::{StatefulState, check_json};
 use crate::http::protocol::parameters::{key_in_query, parameter, reject_unknown};
-use crate::http::protocol::reply_events::{self, KEEP_ALIVE, PREAMBLE};
+use crate::http::protocol::reply_events::{self, KEEP_ALIVE};
 use crate::http::protocol::rights::Principal;
 use crate::http::protocol::{ApiError, CountedByHandler, UNCOUNTED_BYTES, WATCH_PREFIX};
 use crate::service::{Service, ServiceError};
-use crate::state::{ReplyEvent, ReplyStream, SharedEvent, aligned_delay};
+use crate::state::{Cursor, ReplyEvent, ReplyStream, SharedEvent, aligned_delay};
 use crate::types::{AdmissionBudget, BootClock, BudgetShare, Clock, ErrorCode};
 
+const LAST_EVENT_ID: &str = "last-event-id";
 /// Proxies close a silent connection after 30 s or more.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(25);
 
@@ -64,7 +65,7 @@ pub(in crate::http) async fn watch(
     let query = uri.query().unwrap_or_default();
 
     state.check_operation_name(operation)?;
-    reject_unknown(query, &["key", "body"])?;
+    reject_unknown(query, &["key", "body", "cursor"])?;
 
     let key = key_in_query(&uri)?;
     principal.require_key(key.as_bytes())?;
@@ -72,19 +73,22 @@ pub(in crate::http) async fn watch(
     let body = Bytes::from(parameter(query, "body")?.unwrap_or_default());
     check_json(&body)?;
 
+    let cursor = starting_cursor(query, &headers)?;
+    let preamble = reply_events::preamble(cursor.as_ref());
+
     // Browsers reconnect after a stream ends, but not after an error status.
-    let is_reconnecting = headers.contains_key("last-event-id");
+    let is_reconnecting = headers.contains_key(LAST_EVENT_ID);
 
     let permit = match WatchPermit::acquire(&state) {
         Ok(permit) => permit,
         Err(error) if is_reconnecting => {
             let event = reply_events::encode(&ReplyEvent::Failed(error).into());
-            return Ok(event_response([PREAMBLE, event].concat().into()));
+            return Ok(event_response([preamble, event].concat().into()));
         }
         Err(error) => return Err(error.into()),
     };
 
-    let mut replies = state.client.subscribe(&key, &state.routed_operation(operation, &headers), body)?;
+    let mut replies = state.client.subscribe(&key, &state.routed_operation(operation, &headers), body, cursor)?;
 
     // The request counts against the limits of calls until it has a response, so it usually does not wait for the
     // owner. If only the owner lacks the read, a deploy is in progress, and the watch outlasts it.
@@ -98,12 +102,21 @@ pub(in crate::http) async fn watch(
     }
 
     let chunks = stream::unfold(OpenWatch { replies, permit }, OpenWatch::next_chunk);
-    let chunks = stream::iter([PREAMBLE]).chain(chunks).take_until(principal.revoked());
+    let chunks = stream::iter([preamble]).chain(chunks).take_until(principal.revoked());
 
     let mut response = event_response(Body::from_stream(chunks.map(Ok::<_, Infallible>)));
     response.extensions_mut().insert(CountedByHandler);
 
     Ok(response)
+}
+
+/// A browser reconnects with its original URL, and the ID of the last event.
+fn starting_cursor(query: &str, headers: &HeaderMap) -> Result<Option<Cursor>, ApiError> {
+    let Some(given) = parameter(query, "cursor")? else { return Ok(None) };
+    let given = Cursor::parse(given.as_ref())?;
+
+    let reached = headers.get(LAST_EVENT_ID).and_then(|id| reply_events::cursor_in_id(id.as_bytes()));
+    Ok(reached.or(Some(given)))
 }
 
 struct OpenWatch {

@@ -2,21 +2,40 @@
 //! all of a key's watchers.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD as BASE64_URL};
 use bytes::Bytes;
 
 use crate::rpc::server::error_body;
 use crate::service::ServiceError;
-use crate::state::{ReplyEvent, SharedEvent};
+use crate::state::{Cursor, ReplyEvent, SharedEvent};
 
-/// Starts the first event, or a keep-alive. A browser then reconnects after a second, and identifies itself as
-/// reconnecting by sending the ID.
-pub(in crate::http) const PREAMBLE: Bytes = Bytes::from_static(b"retry: 1000\nid: 1\n");
+const CURSOR_ID_PREFIX: &str = "c";
 /// Without an empty line, which some clients would report as an event.
 pub(in crate::http) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
 
+/// Starts the first event, or a keep-alive. A browser then reconnects after a second, and identifies itself as
+/// reconnecting by sending the ID.
+pub(in crate::http) fn preamble(cursor: Option<&Cursor>) -> Bytes {
+    let id_line = cursor.map_or_else(|| "id: 1\n".to_owned(), id_line);
+
+    format!("retry: 1000\n{id_line}").into()
+}
+
+fn id_line(cursor: &Cursor) -> String {
+    format!("id: {CURSOR_ID_PREFIX}{}\n", BASE64_URL.encode(cursor.as_str()))
+}
+
+/// `None` for the ID of a watch without a cursor, or any other.
+pub(in crate::http) fn cursor_in_id(id: &[u8]) -> Option<Cursor> {
+    let encoded = str::from_utf8(id).ok()?.strip_prefix(CURSOR_ID_PREFIX)?;
+
+    Cursor::parse(&BASE64_URL.decode(encoded.trim_end_matches('=')).ok()?).ok()
+}
+
 pub(in crate::http) fn encode(shared: &SharedEvent) -> Bytes {
     let json_of = |error: &ServiceError| error_body(&error.code, &error.message);
+    let id_line = shared.continuation.as_ref().map(|next| id_line(&next.cursor)).unwrap_or_default();
+    let event = |name_line, data: &[u8]| encode_event(name_line, data, &id_line);
 
     match &shared.event {
         ReplyEvent::Reply(reply) if survives_as_text(reply) => event("", reply),
@@ -36,7 +55,8 @@ fn survives_as_text(reply: &[u8]) -> bool {
     !text.contains('\r') || serde_json::from_slice::<serde::de::IgnoredAny>(reply).is_ok()
 }
 
-fn event(name_line: &str, data: &[u8]) -> Bytes {
+/// The ID comes last, because some clients adopt it even if the rest of its event is cut off.
+fn encode_event(name_line: &str, data: &[u8], id_line: &str) -> Bytes {
     let data = String::from_utf8_lossy(data).replace("\r\n", "\n");
     let mut event = name_line.to_owned();
 
@@ -44,7 +64,7 @@ fn event(name_line: &str, data: &[u8]) -> Bytes {
         event.extend(["data: ", line, "\n"]);
     }
 
-    event.push('\n');
+    event.extend([id_line, "\n"]);
     event.into_bytes().into_boxed_slice().into()
 }
 

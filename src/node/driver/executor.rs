@@ -12,6 +12,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -117,6 +118,10 @@ impl Executor {
             Action::Replicate { op, partition, epoch, copies } => self.replicas.replicate(op, partition, epoch, copies),
             Action::Recover { partition, epoch, survivors, terms } => self.recover(partition, epoch, survivors, terms),
             Action::Copy { partition, epoch, wanted } => self.update_replica(partition, epoch, wanted),
+            Action::BeginGrace { op, partition, epoch } => self.begin_grace(op, partition, epoch),
+            Action::CancelGrace { partition } => {
+                self.parts.service.builtin_hooks().jobs.inspect(|jobs| jobs.cancel_grace(partition));
+            }
             Action::Refill(request) => self.pending_refills.push(request),
             Action::SendOffer { to, offer } => self.send_offer(&to, offer),
             Action::AnswerOffer { op, result } => self.respond_to_offer(op, result),
@@ -284,9 +289,13 @@ impl Executor {
             None => self.lead(partition, epoch, origin)?,
         };
 
-        let Some((grant, _)) = self.grants.get_mut(&partition) else {
+        let Some((grant, validity)) = self.grants.get_mut(&partition) else {
             return Err("this node no longer owns the partition".to_owned());
         };
+
+        if matches!(origin, Origin::Initial | Origin::Takeover) {
+            validity.mark_takeover();
+        }
 
         *grant = grant.clone().with_log(Arc::new(LeaderChangeLog(leader)));
         Ok(grant.clone())
@@ -317,6 +326,17 @@ impl Executor {
             };
 
             Input::Recovered { partition, epoch, result }
+        });
+    }
+
+    fn begin_grace(&self, op: OpId, partition: PartitionId, epoch: Epoch) {
+        let grant = self.grants.get(&partition).map(|(grant, _)| grant).filter(|grant| grant.epoch() == epoch);
+        let jobs_ended =
+            self.parts.service.builtin_hooks().jobs.zip(grant).map(|(jobs, grant)| jobs.begin_grace(grant));
+
+        self.spawn_input(async move {
+            OptionFuture::from(jobs_ended).await;
+            Input::JobsEnded { op, partition }
         });
     }
 

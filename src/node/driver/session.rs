@@ -109,6 +109,10 @@ impl Session {
 
         let machine = Machine::inheriting(self.node_identity.clone(), self.timing.clone(), now, inheritance);
         let machine = SharedMachine::new(machine);
+        if let Some(jobs) = self.parts.service.builtin_hooks().jobs {
+            machine.defer(Input::JobGrace(jobs.grace()));
+        }
+
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
 
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);

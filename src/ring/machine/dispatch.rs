@@ -5,7 +5,7 @@ use super::coordinator::{self, failure_detector, gc, planning};
 use super::generation::restore;
 use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
-use super::partition::{self, eligibility, followers, handoff, hooks, recovery, refill, replica_set};
+use super::partition::{self, eligibility, followers, grace, handoff, hooks, recovery, refill, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
 use crate::coord::{CasError, ExtendedUpdate, Key, Record, Revision, Update};
 use crate::ring::event::Event;
@@ -91,6 +91,8 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::Busy { partition, epoch } => handoff::extend_parking(state, partition, epoch),
         Input::Flushing => hooks::extend_releases(state),
         Input::Refilled(request, outcome) => refill::finish(state, &request, outcome),
+        Input::JobGrace(grace) => state.job_grace = grace,
+        Input::JobsEnded { op, partition } => grace::jobs_ended(state, op, partition),
         Input::Pressure { partition } => handoff::abandon_under_pressure(state, partition),
         Input::Transferred { partition, epoch, result } => {
             handoff::transfer_done(state, partition, epoch, result.map_err(StepFailure::decode));

@@ -9,6 +9,7 @@ mod crash_loops;
 mod explore;
 mod failures;
 mod generation_fencing;
+mod grace;
 mod handoff;
 mod harness;
 mod invariants;

@@ -13,11 +13,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::sidecar::contract::{OPERATIONS_MAX, check_operations};
+use crate::sidecar::contract::check_operations;
 use crate::sidecar::json::{push_body, push_field, push_message, push_payload, without_byte_order_mark};
 use crate::state::{
-    DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobAttempt, JobLimits, JobSpec, OutgoingMessage, PendingJob,
-    RequestedSend, TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update, check_job_operation,
+    DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobAttempt, JobSpec, OutgoingMessage, PendingJob, RequestedSend,
+    TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update,
 };
 use crate::types::{SharedSort, describe_json_error};
 
@@ -80,39 +80,6 @@ impl OfferedOperations {
 
         Ok(offered)
     }
-}
-
-/// Reads `jobs` from a valid response to `GET /health`.
-///
-/// # Errors
-/// Why the field is ignored. Release 0.6 ignored it too, so a worker may use it for something else.
-pub(super) fn parse_job_limits(body: &[u8]) -> Result<JobLimits, String> {
-    const EXPECTED: &str =
-        r#"expected each operation with the number of jobs that may run at once, as in {"charge": 20}"#;
-
-    #[derive(Deserialize)]
-    struct JobsField {
-        jobs: Option<BTreeMap<String, Option<f64>>>,
-    }
-
-    let JobsField { jobs } = parse_object(body).map_err(|_| EXPECTED)?;
-    let mut limits = JobLimits::new();
-
-    for (operation, limit) in jobs.into_iter().flatten().filter_map(|(operation, limit)| Some((operation, limit?))) {
-        check_job_operation(&operation)?;
-
-        if limit < 0.0 || limit.fract() != 0.0 {
-            return Err(EXPECTED.to_owned());
-        }
-
-        limits.insert(operation, limit.min(u32::MAX.into()) as usize);
-    }
-
-    if limits.len() > OPERATIONS_MAX {
-        return Err(format!("it lists more than {OPERATIONS_MAX} operations"));
-    }
-
-    Ok(limits)
 }
 
 /// The path and the body of the request for an attempt at a job.
@@ -683,13 +650,15 @@ mod tests {
 
     #[test]
     fn the_jobs_of_a_health_response_are_whole_numbers_by_operation_or_else_ignored() {
-        let limits = parse_job_limits(br#"{"jobs":{"a":20,"b":2.0,"c":null,"d":0}}"#).unwrap();
-        assert_eq!(json!(limits), json!({ "a": 20, "b": 2, "d": 0 }));
+        let limits_in = |body: &[u8]| super::super::job_offer::JobOffer::parse(body, None).limits;
+
+        let limits = limits_in(br#"{"jobs":{"a":20,"b":2.0,"c":null,"d":0}}"#);
+        assert_eq!(json!(limits.by_operation), json!({ "a": 20, "b": 2, "d": 0 }));
 
         for jobs in ["3", r#"["a"]"#, r#"{"a":"3"}"#, r#"{"a":-1}"#, r#"{"a":0.5}"#, r#"{"a/b":1}"#, "1e999"] {
             let body = format!(r#"{{"operations":["add"],"jobs":{jobs}}}"#);
 
-            assert!(parse_job_limits(body.as_bytes()).is_err(), "{jobs}");
+            assert!(limits_in(body.as_bytes()).problem.is_some(), "{jobs}");
             assert_eq!(OfferedOperations::parse(body.as_bytes()).unwrap().operations, ["add"], "{jobs}");
         }
     }

@@ -333,7 +333,7 @@ impl StatefulWorker {
         let TurnEffects { sends, jobs, .. } = &result.output.effects;
 
         sends.iter().any(|send| !is_listed(&send.operation))
-            || jobs.iter().any(|(_, job)| !self.jobs.limits().contains_key(&*job.operation))
+            || jobs.iter().any(|(_, job)| self.jobs.limits().get(&job.operation).is_none())
     }
 
     /// Adopts the worker's current operations, and returns the meaning of its nulls.

@@ -1,7 +1,8 @@
 //! Decodes the body of a successful response to a job as it arrives: a sequence of JSON objects, each with a `progress`
 //! or, in the last, the `result`. Does no I/O. Start at `JobDecoder::push`.
 //!
-//! serde_json cannot resume in the middle of a value, so an `ObjectScanner` first finds the end of each object.
+//! serde_json cannot resume in the middle of a value, so an `ObjectScanner` first finds the end of each object. It also
+//! finds the fields, so that no more of a value is kept than its limit.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer};
@@ -9,9 +10,13 @@ use serde_json::value::RawValue;
 
 use super::contract::parse_object;
 use crate::sidecar::json::without_byte_order_mark;
+use crate::state::{CHANGE_MAX_BYTES, PROGRESS_MAX_BYTES};
 
-/// Twice the limit for a result, as for the response to a turn. A larger object is scanned, but not kept.
-const OBJECT_MAX_BYTES: usize = 1536 * 1024;
+/// For the white space around a value, and the names of fields.
+const SPACE_MAX_BYTES: usize = 1024;
+/// The most that an object without a result needs.
+pub(super) const PROGRESS_OBJECT_MAX_BYTES: usize = PROGRESS_MAX_BYTES + 2 * SPACE_MAX_BYTES;
+pub(super) const OBJECT_MAX_BYTES: usize = PROGRESS_OBJECT_MAX_BYTES + CHANGE_MAX_BYTES + SPACE_MAX_BYTES;
 /// An error quotes this much of the text that is not an object.
 const STRAY_MAX_BYTES: usize = 200;
 
@@ -23,11 +28,12 @@ pub(super) enum ProgressReport<'a> {
     TooLarge(usize),
 }
 
-/// How a response has ended without a result.
+/// Why a response has no result.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum MissingResult {
     Invalid(String),
-    TooLarge,
+    /// With the bytes of the result so far.
+    TooLarge(usize),
 }
 
 /// The JSON of each field that is present, even if it is null.
@@ -44,33 +50,125 @@ fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de str
     <&RawValue>::deserialize(deserializer).map(|value| Some(value.get()))
 }
 
+/// A byte that structures the fields of an object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delimiter {
+    Colon,
+    Comma,
+    End,
+}
+
 /// Follows the nesting of one object.
 #[derive(Default)]
 struct ObjectScanner {
-    depth: usize,
+    braces: usize,
+    brackets: isize,
     is_in_string: bool,
     is_escaped: bool,
 }
 
 impl ObjectScanner {
-    /// The number of these bytes that complete the object, if it ends within them.
-    fn find_end(&mut self, bytes: &[u8]) -> Option<usize> {
+    /// Consumes the bytes up to and including the next delimiter, and returns that with its index.
+    fn find_delimiter(&mut self, bytes: &[u8]) -> Option<(usize, Delimiter)> {
         for (index, byte) in bytes.iter().enumerate() {
+            let is_top_level = self.braces == 1 && self.brackets == 0;
+
             match (self.is_in_string, byte) {
                 (true, _) if self.is_escaped => self.is_escaped = false,
                 (true, b'\\') => self.is_escaped = true,
                 (_, b'"') => self.is_in_string = !self.is_in_string,
-                (false, b'{') => self.depth += 1,
-                (false, b'}') => self.depth -= 1,
+                (false, b'{') => self.braces += 1,
+                (false, b'}') => self.braces -= 1,
+                (false, b'[') => self.brackets += 1,
+                (false, b']') => self.brackets -= 1,
+                (false, b':') if is_top_level => return Some((index, Delimiter::Colon)),
+                (false, b',') if is_top_level => return Some((index, Delimiter::Comma)),
                 _ => {}
             }
 
-            if self.depth == 0 {
-                return Some(index + 1);
+            if self.braces == 0 {
+                return Some((index, Delimiter::End));
             }
         }
 
         None
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldName {
+    Progress,
+    Result,
+}
+
+/// A known field whose value is arriving.
+struct OpenField {
+    name: FieldName,
+    /// The index of the value in the object's text.
+    start: usize,
+    /// Including those that were not kept.
+    bytes: usize,
+}
+
+impl OpenField {
+    fn is_skipped(&self) -> bool {
+        self.name == FieldName::Progress && self.bytes > PROGRESS_MAX_BYTES + SPACE_MAX_BYTES
+    }
+}
+
+/// An object that is arriving.
+#[derive(Default)]
+struct OpenObject {
+    scanner: ObjectScanner,
+    /// A progress that is too large is replaced by a placeholder.
+    text: Vec<u8>,
+    field: Option<OpenField>,
+    skipped_progress_bytes: Option<usize>,
+}
+
+impl OpenObject {
+    /// Adds bytes that are no delimiters.
+    fn extend(&mut self, bytes: &[u8]) -> Result<(), MissingResult> {
+        if let Some(field) = &mut self.field {
+            field.bytes = field.bytes.saturating_add(bytes.len());
+
+            if field.is_skipped() {
+                self.text.truncate(field.start);
+                self.text.shrink_to_fit();
+                return Ok(());
+            }
+
+            if field.bytes > CHANGE_MAX_BYTES + SPACE_MAX_BYTES {
+                return Err(MissingResult::TooLarge(field.bytes));
+            }
+        }
+
+        let size = self.text.len() + bytes.len();
+        if size > OBJECT_MAX_BYTES {
+            return Err(MissingResult::Invalid(format!(
+                "an object has at least {size} bytes, over the limit of {OBJECT_MAX_BYTES} bytes"
+            )));
+        }
+
+        self.text.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn push_delimiter(&mut self, delimiter: Delimiter, byte: u8) {
+        if let Some(field) = self.field.take().filter(OpenField::is_skipped) {
+            self.skipped_progress_bytes = Some(field.bytes);
+            self.text.push(b'0');
+        }
+
+        let name = match self.text.trim_ascii_end() {
+            _ if delimiter != Delimiter::Colon => None,
+            text if text.ends_with(br#""progress""#) => Some(FieldName::Progress),
+            text if text.ends_with(br#""result""#) => Some(FieldName::Result),
+            _ => None,
+        };
+
+        self.text.push(byte);
+        self.field = name.map(|name| OpenField { name, start: self.text.len(), bytes: 0 });
     }
 }
 
@@ -84,49 +182,77 @@ enum LastObject {
     Empty,
     NullResult,
     Result(Bytes),
-    /// A result or else a progress, with its size in bytes.
-    TooLarge(usize),
+}
+
+/// The meaning of a response that ends without an explicit result or a progress.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EmptyEnd {
+    NullResult,
+    /// Only the closing of the connection has ended the body, as it would after a crash.
+    Unterminated,
+    /// The worker has promised a result.
+    Failure,
 }
 
 #[derive(Default)]
 pub(super) struct JobDecoder {
-    scanner: ObjectScanner,
-    /// The start of the current object.
-    object: Vec<u8>,
-    object_bytes: usize,
+    object: Option<OpenObject>,
     /// The text since the last object, from the first byte that is neither a space nor the start of an object.
     stray: Vec<u8>,
     last: LastObject,
 }
 
 impl JobDecoder {
-    /// Decodes the next bytes of the body. The outcome does not depend on how the body is divided.
+    /// Decodes the next bytes of the body. Apart from the sizes in errors, the outcome does not depend on how the body
+    /// is divided.
     ///
     /// # Errors
-    /// Why the response is invalid.
-    pub(super) fn push(&mut self, mut bytes: &[u8], report: &mut impl FnMut(ProgressReport<'_>)) -> Result<(), String> {
+    /// As soon as the response cannot have a result any more.
+    pub(super) fn push(
+        &mut self,
+        mut bytes: &[u8],
+        report: &mut impl FnMut(ProgressReport<'_>),
+    ) -> Result<(), MissingResult> {
         loop {
-            if self.object_bytes == 0 {
-                bytes = self.skip_to_object(bytes)?;
+            if self.object.is_none() {
+                bytes = self.skip_to_object(bytes).map_err(MissingResult::Invalid)?;
             }
 
             if bytes.is_empty() {
                 return Ok(());
             }
 
-            let end = self.scanner.find_end(bytes);
-            let (part, rest) = bytes.split_at(end.unwrap_or(bytes.len()));
-            bytes = rest;
-
-            self.object_bytes += part.len();
-            if self.object_bytes <= OBJECT_MAX_BYTES {
-                self.object.extend_from_slice(part);
+            if matches!(self.last, LastObject::Result(_)) {
+                return Err(MissingResult::Invalid("another object follows the result".to_owned()));
             }
 
-            if end.is_some() {
-                self.finish_object(report)?;
+            let object = self.object.get_or_insert_default();
+            let Some((index, delimiter)) = object.scanner.find_delimiter(bytes) else { return object.extend(bytes) };
+
+            object.extend(&bytes[..index])?;
+            object.push_delimiter(delimiter, bytes[index]);
+            bytes = &bytes[index + 1..];
+
+            if let Some(object) = self.object.take_if(|_| delimiter == Delimiter::End) {
+                self.finish_object(&object, report).map_err(MissingResult::Invalid)?;
             }
         }
+    }
+
+    /// The size of the incomplete object or the result that it holds.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        match (&self.object, &self.last) {
+            (Some(object), _) => object.text.len(),
+            (None, LastObject::Result(result)) => result.len(),
+            (None, _) => 0,
+        }
+    }
+
+    /// The bytes so far of a progress that is too large, and has not ended.
+    pub(super) fn skipping_bytes(&self) -> Option<usize> {
+        let field = self.object.as_ref()?.field.as_ref()?;
+
+        field.is_skipped().then_some(field.bytes)
     }
 
     /// Returns the bytes from the start of the next object.
@@ -156,26 +282,16 @@ impl JobDecoder {
         format!(r#"'{}' is not a JSON object such as {{"result": 1}}"#, text.replace(char::is_control, " "))
     }
 
-    fn finish_object(&mut self, report: &mut impl FnMut(ProgressReport<'_>)) -> Result<(), String> {
-        let object = std::mem::take(&mut self.object);
-        let object_bytes = std::mem::take(&mut self.object_bytes);
-
-        match self.last {
-            LastObject::Result(_) => return Err("another object follows the result".to_owned()),
-            LastObject::TooLarge(bytes) => report(ProgressReport::TooLarge(bytes)),
-            LastObject::None | LastObject::Progress | LastObject::Empty | LastObject::NullResult => {}
-        }
-
-        if object_bytes > OBJECT_MAX_BYTES {
-            self.skip_object(&object, object_bytes, report);
-            return Ok(());
-        }
-
-        let fields: JobObject<'_> = parse_object(&object)?;
+    fn finish_object(
+        &mut self,
+        object: &OpenObject,
+        report: &mut impl FnMut(ProgressReport<'_>),
+    ) -> Result<(), String> {
+        let fields: JobObject<'_> = parse_object(&object.text)?;
         let [progress, result] = [fields.progress, fields.result].map(|json| json.filter(|json| *json != "null"));
 
         if let Some(progress) = progress {
-            report(ProgressReport::Json(progress));
+            report(object.skipped_progress_bytes.map_or(ProgressReport::Json(progress), ProgressReport::TooLarge));
         }
 
         self.last = match (progress, result) {
@@ -188,42 +304,34 @@ impl JobDecoder {
         Ok(())
     }
 
-    /// Handles an object of which only the `start` was kept.
-    fn skip_object(&mut self, start: &[u8], object_bytes: usize, report: &mut impl FnMut(ProgressReport<'_>)) {
-        const FIELD: &[u8] = br#""result""#;
-
-        if start.windows(FIELD.len()).any(|window| window == FIELD) {
-            self.last = LastObject::TooLarge(object_bytes);
-        } else {
-            self.last = LastObject::Progress;
-            report(ProgressReport::TooLarge(object_bytes));
-        }
-    }
-
     pub(super) fn has_result(&self) -> bool {
         matches!(self.last, LastObject::Result(_) | LastObject::NullResult)
     }
 
-    /// Returns the result as JSON. `is_terminated` says that the end of the body cannot be that of a crashed worker.
-    pub(super) fn finish(self, is_terminated: bool) -> Result<Bytes, MissingResult> {
+    /// Returns the result as JSON.
+    pub(super) fn finish(self, empty_end: EmptyEnd) -> Result<Bytes, MissingResult> {
         let invalid = |reason: &str| Err(MissingResult::Invalid(reason.to_owned()));
         let null = Ok(Bytes::from_static(b"null"));
 
-        if self.object_bytes > 0 {
+        if self.object.is_some() {
             return invalid("it ends in the middle of a JSON object");
         }
 
         match (without_byte_order_mark(&self.stray).trim_ascii(), &self.last) {
+            (b"null", LastObject::None) | (b"", LastObject::None | LastObject::Empty)
+                if empty_end == EmptyEnd::Failure =>
+            {
+                invalid(r#"it ends without {"result": ...}; see the worker's log"#)
+            }
             // Frameworks send this for a handler that returns nothing.
             (b"null", LastObject::None) => null,
             ([_, ..], _) => invalid(&self.describe_stray_text()),
-            (_, LastObject::None | LastObject::Empty) if !is_terminated => {
+            (_, LastObject::None | LastObject::Empty) if empty_end == EmptyEnd::Unterminated => {
                 invalid(r#"the connection closed without {"result": ...} or a Content-Length"#)
             }
             (_, LastObject::None | LastObject::Empty | LastObject::NullResult) => null,
             (_, LastObject::Progress) => invalid(r#"it ends after a progress, without {"result": ...}"#),
             (_, LastObject::Result(result)) => Ok(result.clone()),
-            (_, LastObject::TooLarge(_)) => Err(MissingResult::TooLarge),
         }
     }
 }
@@ -246,7 +354,7 @@ mod tests {
         };
 
         let pushed = body.chunks(chunk_bytes).try_for_each(|chunk| decoder.push(chunk, &mut report));
-        (reports, pushed.map_err(MissingResult::Invalid).and_then(|()| decoder.finish(true)))
+        (reports, pushed.and_then(|()| decoder.finish(EmptyEnd::NullResult)))
     }
 
     #[test]
@@ -279,7 +387,7 @@ mod tests {
             let mut decoder = JobDecoder::default();
             decoder.push(body.as_bytes(), &mut |_| {}).unwrap();
 
-            assert_eq!(decoder.finish(false).is_ok(), is_result, "{body}");
+            assert_eq!(decoder.finish(EmptyEnd::Unterminated).is_ok(), is_result, "{body}");
         }
     }
 
@@ -315,8 +423,48 @@ mod tests {
         let body = format!(r#"{{"progress":"{huge}"}}"#);
         assert!(matches!(decode(body.as_bytes(), 8192).1, Err(MissingResult::Invalid(_))));
 
-        let body = format!(r#"{{"progress":null,"result":"{huge}"}}"#);
-        assert_eq!(decode(body.as_bytes(), 8192), (vec![], Err(MissingResult::TooLarge)));
+        let body =
+            format!(r#"{{"result":null,"progress":["{huge}",{{"result":2}}]}}{{"progress":"{huge}","result":1}}"#);
+        assert_eq!(decode(body.as_bytes(), 8192), (vec!["skipped".to_owned(); 2], Ok("1".into())));
+
+        let unfinished = format!(r#"{{"progress":null,"result":"{huge}"#);
+        assert!(matches!(decode(unfinished.as_bytes(), 8192).1, Err(MissingResult::TooLarge(786_432..800_000))));
+
+        let unfinished = format!(r#"{{"status":"{huge}"#);
+        let (_, result) = decode(unfinished.as_bytes(), 8192);
+        assert!(matches!(result, Err(MissingResult::Invalid(reason)) if reason.contains("over the limit")));
+    }
+
+    #[test]
+    fn no_more_of_a_progress_is_kept_than_its_limit() {
+        let mut decoder = JobDecoder::default();
+        decoder.push(br#"{ "progress" : ""#, &mut |_| {}).unwrap();
+
+        for _ in 0..1000 {
+            decoder.push(&[b'x'; 2000], &mut |_| {}).unwrap();
+            assert!(decoder.buffered_bytes() <= PROGRESS_OBJECT_MAX_BYTES);
+        }
+
+        assert_eq!(decoder.skipping_bytes(), Some(2_000_002));
+    }
+
+    #[test]
+    fn only_an_explicit_result_is_a_success_if_the_worker_has_promised_one() {
+        for (body, is_result) in [
+            ("", false),
+            ("null", false),
+            ("{}", false),
+            (r#"{"progress":null,"result":null}"#, false),
+            (r#"{"progress":1,"result":null}"#, false),
+            (r#"{"progress":1}{}"#, false),
+            (r#"{}{"result":null}"#, true),
+            (r#"{"progress":null,"result":false}"#, true),
+        ] {
+            let mut decoder = JobDecoder::default();
+            decoder.push(body.as_bytes(), &mut |_| {}).unwrap();
+
+            assert_eq!(decoder.finish(EmptyEnd::Failure).is_ok(), is_result, "{body}");
+        }
     }
 
     proptest! {
@@ -324,7 +472,7 @@ mod tests {
 
         #[test]
         fn any_body_has_the_same_outcome_however_it_is_divided(
-            body in r#"(\{"progress":|\{"result":|\{\}|null|1\}|[{}\[\]"\\, \n1é\u{feff}]){0,14}"#,
+            body in r#"(\{"progress":|\{"result":|\{\}|null|1\}|[{}\[\]"\\,: \n1é\u{feff}]){0,14}"#,
             chunk_bytes in 1..9_usize,
         ) {
             let (reports, result) = decode(body.as_bytes(), chunk_bytes);

@@ -8,8 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use http_body_util::Full;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, RETRY_AFTER, SERVER};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use time::OffsetDateTime;
@@ -17,34 +16,36 @@ use time::format_description::well_known::Rfc2822;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::contract::{encode_job, parse_job_limits};
+use super::contract::encode_job;
 use super::job_occupation::JobOccupation;
-use super::job_response::{JobDecoder, MissingResult, ProgressReport};
+use super::job_offer::JobOffer;
+use super::job_reader::ResponseReader;
+use super::result_memory::ResultMemory;
 use crate::host::container::descriptor_limit;
-use crate::sidecar::contract::{WorkerUrl, is_close_delimited};
+use crate::sidecar::contract::WorkerUrl;
 use crate::sidecar::instance::WorkerInstance;
 use crate::sidecar::link::WorkerLink;
-use crate::sidecar::pool::{
-    ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse, WorkerConnection, incomplete_response,
-};
-use crate::sidecar::response::{check_uncompressed, failure_of};
+use crate::sidecar::pool::{ConnectionPool, ExchangeErrorKind, Reuse, WorkerConnection};
+use crate::sidecar::response::failure_of;
 use crate::sidecar::suspects::{COINCIDENCE_TIME, JobTrial, JobVerdict};
 use crate::state::{JobAttempt, JobError, JobErrorKind, JobLimits};
+use crate::types::{BootClock, Clock};
 
 /// If the worker's listen queue is full, only this many jobs compete with calls for a place in it.
 const CONNECTING_MAX: usize = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Jobs may take this fraction (1/n) of the open files. Callers, watches and the logs need the rest.
-const DESCRIPTOR_DIVISOR: u64 = 5;
-/// The rest of an unsuccessful response is not read.
-const ERROR_BODY_MAX_BYTES: usize = 16 * 1024;
+/// A reused connection that breaks within this time may have been closed before the job ran.
+const STALE_CONNECTION_TIME: Duration = Duration::from_secs(5);
+/// Thousands of jobs can each have a connection.
+const BUFFER_MAX_BYTES: usize = 32 * 1024;
 
 /// The jobs of the last valid health response.
 #[derive(Default)]
 struct OfferedJobs {
     limits: Arc<JobLimits>,
-    /// The last one that was logged.
-    warning: Option<String>,
+    requires_results: bool,
+    /// These have been logged.
+    warnings: Vec<String>,
 }
 
 pub(super) struct JobClient {
@@ -54,16 +55,18 @@ pub(super) struct JobClient {
     /// From a successful health check until the worker fails one, or does not accept a job.
     is_accepting: AtomicBool,
     occupation: JobOccupation,
+    result_memory: ResultMemory,
 }
 
 impl JobClient {
     pub(super) fn new(url: &WorkerUrl) -> Self {
         Self {
-            pool: ConnectionPool::new(url.parsed.clone()),
+            pool: ConnectionPool::new(url.parsed.clone()).with_buffer_limit(BUFFER_MAX_BYTES),
             connecting: Semaphore::new(CONNECTING_MAX),
             offered: Mutex::default(),
             is_accepting: AtomicBool::new(false),
             occupation: JobOccupation::default(),
+            result_memory: ResultMemory::new(),
         }
     }
 
@@ -86,19 +89,14 @@ impl JobClient {
 
     /// Adopts the jobs in a valid health response.
     pub(super) fn adopt(&self, health: &[u8]) {
-        let (limits, warning) = match parse_job_limits(health) {
-            Ok(limits) => within_descriptors(limits, descriptor_limit()),
-            Err(reason) => (JobLimits::new(), Some(format!(r#"ignoring "jobs" in the worker's /health: {reason}"#))),
-        };
-
+        let JobOffer { limits, requires_results, warnings } = JobOffer::parse(health, descriptor_limit());
         let mut offered = self.offered();
-        if warning != offered.warning
-            && let Some(warning) = &warning
-        {
+
+        for warning in warnings.iter().filter(|warning| !offered.warnings.contains(warning)) {
             tracing::warn!("{warning}");
         }
 
-        *offered = OfferedJobs { limits: Arc::new(limits), warning };
+        *offered = OfferedJobs { limits: Arc::new(limits), requires_results, warnings };
     }
 
     /// Continues the description of a worker that does not respond. `None` if no job can be the cause.
@@ -108,12 +106,30 @@ impl JobClient {
 
     /// Dropping the future closes the job's connection.
     pub(super) async fn run(&self, link: &WorkerLink, job: &JobAttempt) -> Result<Bytes, JobError> {
+        let mut reader = ResponseReader::new(job, &self.result_memory);
+        let ended = self.send(link, job, Reuse::Allowed, &mut reader).await;
+
+        match ended {
+            Err(JobError { kind: JobErrorKind::Failed(_), .. }) if reader.was_connection_stale => {
+                Box::pin(self.send(link, job, Reuse::Never, &mut reader)).await
+            }
+            ended => ended,
+        }
+    }
+
+    async fn send(
+        &self,
+        link: &WorkerLink,
+        job: &JobAttempt,
+        reuse: Reuse,
+        reader: &mut ResponseReader<'_>,
+    ) -> Result<Bytes, JobError> {
         let instance = link.instance();
         let (path, body) = encode_job(job)?;
         let request = link.post(&path).header(CONTENT_TYPE, "application/json").header(CONTENT_LENGTH, body.len());
         let request = request.body(Full::new(body))?;
 
-        let connection = self.connect().await?;
+        let connection = self.connect(reuse).await?;
         if instance.failure().is_some() {
             return Err(self.not_started());
         }
@@ -122,19 +138,22 @@ impl JobClient {
         let trial = trial.map_err(|verdict| crash_error(&verdict, "it waits for its next attempt"))?;
 
         let running = self.occupation.start();
-        let mut decoder = JobDecoder::default();
+        let required_result = self.offered().requires_results;
 
         let response = tokio::select! {
             biased;
-            response = timeout(job.timeout(), self.exchange(connection, request, job, &mut decoder)) => response,
+            response = timeout(job.timeout(), self.exchange(connection, request, reader)) => response,
             reason = instance.wait_for_failure() => Ok(Err(JobError::new(reason))),
         };
 
-        let response = response.map_err(|_| describe_timeout(job, &decoder))?;
+        let response = response.map_err(|_| reader.describe_timeout())?;
         running.record_end();
 
         let ended = match response {
-            Ok(response) if response.status().is_success() => decoded_result(decoder, &response),
+            // The worker may have been replaced since the last health check before the request.
+            Ok(response) if response.status().is_success() => {
+                reader.finish(&response, required_result || self.offered().requires_results)
+            }
             Ok(response) => {
                 trial.record_survival();
                 return Err(self.judge_status(link, &response, &path).await);
@@ -181,31 +200,37 @@ impl JobClient {
         JobError { cause: String::new(), kind: JobErrorKind::NotStarted }
     }
 
-    async fn connect(&self) -> Result<WorkerConnection, JobError> {
+    async fn connect(&self, reuse: Reuse) -> Result<WorkerConnection, JobError> {
         let connect = async {
             let _permit = self.connecting.acquire().await;
-            if self.is_accepting() { self.pool.connection(Reuse::Allowed).await.ok() } else { None }
+            if self.is_accepting() { self.pool.connection(reuse).await.ok() } else { None }
         };
 
         timeout(CONNECT_TIMEOUT, connect).await.ok().flatten().ok_or_else(|| self.not_started())
     }
 
-    /// The body of a successful response goes to the decoder. That of any other is returned.
+    /// The body of a successful response goes to the reader. That of any other is returned.
     async fn exchange(
         &self,
         mut connection: WorkerConnection,
         request: Request<Full<Bytes>>,
-        job: &JobAttempt,
-        decoder: &mut JobDecoder,
+        reader: &mut ResponseReader<'_>,
     ) -> Result<Response<Bytes>, JobError> {
-        match connection.exchange_with(request, |response| read_response(response, job, decoder)).await {
+        let sent_at = BootClock.now();
+
+        match connection.exchange_with(request, |response| reader.read(response)).await {
             Ok(response) if leaves_connection_reusable(&response) => {
                 self.pool.release(connection, response.status());
                 Ok(response)
             }
             Ok(response) => Ok(response),
             Err(error) if error.kind == ExchangeErrorKind::NotSent => Err(self.not_started()),
-            Err(error) => Err(JobError::new(error.reason)),
+            Err(error) => {
+                let is_prompt = BootClock.now().since(sent_at) < STALE_CONNECTION_TIME;
+                reader.was_connection_stale = error.kind == ExchangeErrorKind::BrokenAfterReuse && is_prompt;
+
+                Err(reader.abandon(error))
+            }
         }
     }
 
@@ -231,76 +256,19 @@ fn leaves_connection_reusable(response: &Response<Bytes>) -> bool {
     response.status().is_success() && !is_uvicorn
 }
 
-async fn read_response(
-    response: Response<Incoming>,
-    job: &JobAttempt,
-    decoder: &mut JobDecoder,
-) -> Result<Response<Bytes>, ExchangeError> {
-    let (head, mut body) = response.into_parts();
-    let mut response = Response::from_parts(head, Bytes::new());
-    let mut error_body = Vec::new();
-
-    let invalid =
-        |reason: String| ExchangeError { reason: describe_invalid(&reason), kind: ExchangeErrorKind::BadResponse };
-    let mut report = |progress: ProgressReport<'_>| match progress {
-        ProgressReport::Json(json) => job.set_progress_json(json),
-        ProgressReport::TooLarge(bytes) => job.skip_progress(bytes),
-    };
-
-    while error_body.len() < ERROR_BODY_MAX_BYTES
-        && let Some(frame) = body.frame().await
-    {
-        let Ok(chunk) = frame.map_err(|error| describe_cut(&error))?.into_data() else { continue };
-
-        if response.status().is_success() {
-            *response.body_mut() = chunk;
-            check_uncompressed(&response).map_err(invalid)?;
-            decoder.push(&std::mem::take(response.body_mut()), &mut report).map_err(invalid)?;
-        } else {
-            error_body.extend_from_slice(&chunk);
-        }
-    }
-
-    Ok(response.map(|_| error_body.into()))
-}
-
-/// A handler that fails after its status has been sent can only close the connection.
-fn describe_cut(error: &hyper::Error) -> ExchangeError {
-    let error = incomplete_response(error);
-
-    ExchangeError { reason: format!("{}; see the worker's log", error.reason), ..error }
-}
-
-fn decoded_result(decoder: JobDecoder, response: &Response<Bytes>) -> Result<Bytes, JobError> {
-    decoder.finish(!is_close_delimited(response)).map_err(|missing| match missing {
-        MissingResult::Invalid(reason) => JobError::new(describe_invalid(&reason)),
-        MissingResult::TooLarge => JobError { cause: String::new(), kind: JobErrorKind::ResultTooLarge },
-    })
-}
-
 fn crash_error(verdict: &JobVerdict, reason: &str) -> JobError {
     let cause = match verdict.crashes {
         1 => format!("the worker failed while this job was running: {reason}"),
         crashes => format!("the worker failed {crashes} times while this job was running: {reason}"),
     };
 
-    JobError { cause, kind: JobErrorKind::WorkerCrashed(verdict.crash) }
-}
-
-fn describe_invalid(reason: &str) -> String {
-    format!("invalid response: {reason}")
-}
-
-fn describe_timeout(job: &JobAttempt, decoder: &JobDecoder) -> JobError {
-    let problem = if decoder.has_result() { "sent its result, but did not end its response" } else { "did not finish" };
-
-    JobError::new(format!("the job {problem} within its timeout of {:?}", job.timeout()))
+    JobError { cause, kind: JobErrorKind::Crashed(verdict.crash) }
 }
 
 /// A date counts from the response's own `Date`, so that no clocks are compared.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text_of = |name| headers.get(name)?.to_str().ok();
-    let date_of = |name| OffsetDateTime::parse(text_of(name)?, &Rfc2822).ok();
+    let date_of = |name| parse_date(text_of(name)?);
 
     match text_of(RETRY_AFTER)?.parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
@@ -308,20 +276,11 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     }
 }
 
-/// Lowers all limits in proportion if their connections would not fit, and then also returns a warning.
-fn within_descriptors(mut limits: JobLimits, descriptors: Option<u64>) -> (JobLimits, Option<String>) {
-    let available = descriptors.unwrap_or(u64::MAX) / DESCRIPTOR_DIVISOR;
-    let wanted: u64 = limits.values().map(|limit| *limit as u64).sum();
-    if wanted <= available {
-        return (limits, None);
-    }
+/// Some libraries write the date of an email, with a numeric zone, in place of one of HTTP's three formats.
+fn parse_date(text: &str) -> Option<OffsetDateTime> {
+    let http_date = httpdate::parse_http_date(text).ok().map(OffsetDateTime::from);
 
-    for limit in limits.values_mut().filter(|limit| **limit > 0) {
-        *limit = ((*limit as u128 * u128::from(available) / u128::from(wanted)) as usize).max(1);
-    }
-
-    let warning = format!("this node runs only {available} jobs at once; for more, raise its limit of open files");
-    (limits, Some(warning))
+    http_date.or_else(|| OffsetDateTime::parse(text, &Rfc2822).ok())
 }
 
 #[cfg(test)]
@@ -338,17 +297,9 @@ mod tests {
         let values = ["7", "1.5", "Sun, 03 Jan 2027 10:02:00 GMT", "Sun, 03 Jan 2027 09:00:00 GMT", "-1", "soon"];
         let seconds = values.map(|value| delay_of(value).map(|delay| delay.as_secs_f64()));
         assert_eq!(seconds, [Some(7.0), Some(1.5), Some(120.0), None, None, None]);
-    }
 
-    #[test]
-    fn limits_that_exceed_the_open_files_shrink_in_proportion_and_none_to_zero() {
-        let limits = JobLimits::from(
-            [("a", 3000), ("b", 999), ("c", 1), ("d", 0)].map(|(name, limit)| (name.to_owned(), limit)),
-        );
-        assert_eq!(within_descriptors(limits.clone(), Some(20_000)), (limits.clone(), None));
-
-        let (lowered, warning) = within_descriptors(limits, Some(1000));
-        assert_eq!(Vec::from_iter(lowered.into_values()), [150, 49, 1, 0]);
-        assert!(warning.unwrap().contains("only 200 jobs"));
+        for date in ["Sunday, 03-Jan-27 10:02:00 GMT", "Sun Jan  3 10:02:00 2027", "Sun, 03 Jan 2027 11:02:00 +0100"] {
+            assert_eq!(delay_of(date), Some(Duration::from_secs(120)), "{date}");
+        }
     }
 }

@@ -140,8 +140,9 @@ impl TurnExchange {
         // The caller's own body may be tiny.
         if status == StatusCode::PAYLOAD_TOO_LARGE {
             error.message += &format!(
-                "; with the key's state, the request had {request_bytes} bytes: raise the worker's limit, and give a \
-                 call a new Idempotency-Key"
+                "; with the key's state, the request had {request_bytes} bytes: raise the worker's limit. This error is \
+                 recorded for a call's Idempotency-Key; before you use another, check that no earlier attempt had an \
+                 effect outside the ring"
             );
         }
 

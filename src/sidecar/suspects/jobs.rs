@@ -15,20 +15,15 @@ use crate::state::JobCrash;
 use crate::types::{BootClock, Clock, RequestId};
 
 const DELAY_MIN: Duration = Duration::from_secs(1);
-const DELAY_MAX: Duration = Duration::from_secs(30 * 60);
-/// Few crashes then suffice for a gap in which a long job can finish.
-const DELAY_FACTOR: u32 = 3;
-/// From this crash in a row, each is a failed attempt. Guilty jobs would otherwise accumulate in a busy ring.
-const CRASHES_TO_FAIL: u32 = 10;
 
 /// The consequences of a job's crash with this number.
 fn judge(crashes: u32, was_alone: bool) -> JobCrash {
-    let factor = DELAY_FACTOR.saturating_pow(crashes.saturating_sub(1));
+    let crash = JobCrash::in_a_row(crashes, DELAY_MIN);
 
     JobCrash {
-        delay: DELAY_MIN.saturating_mul(factor).min(DELAY_MAX),
         is_held_back: crashes >= CRASHES_TO_HOLD,
-        is_failed_attempt: was_alone || crashes >= CRASHES_TO_FAIL,
+        is_failed_attempt: was_alone || crash.is_failed_attempt,
+        ..crash
     }
 }
 

@@ -11,6 +11,7 @@ use futures::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::job_limits::JobLimits;
 use super::turn::{Turn, TurnEffects};
 use crate::consumer::StreamMessage;
 use crate::service::{CallerHeaders, Form, Request, ServiceError};
@@ -157,9 +158,6 @@ impl From<ServiceError> for TurnError {
     }
 }
 
-/// The operations of jobs, each with the number that may run at once on this node.
-pub(crate) type JobLimits = BTreeMap<String, usize>;
-
 /// A handler whose states are JSON text.
 #[async_trait]
 pub(crate) trait RawHandler: Send + Sync + 'static {
@@ -169,6 +167,11 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError>;
 
     fn job_limits(&self) -> Arc<JobLimits>;
+
+    /// False if the limits are fixed and empty. A handoff then need not ask for running jobs.
+    fn may_have_jobs(&self) -> bool {
+        true
+    }
 
     /// False while jobs would not reach the handler.
     fn takes_jobs(&self) -> bool {
@@ -192,7 +195,7 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
         None
     }
 
-    /// Called when an operator has replaced or deleted the key's state.
+    /// Called when an operator has replaced or deleted the key's state, or wants one of its jobs to run.
     fn on_repair(&self, _key: &str) {}
 
     /// How many timers, how many sends and how many job results the handler can take at once for now.
@@ -269,6 +272,10 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
 
     fn job_limits(&self) -> Arc<JobLimits> {
         Arc::clone(&self.job_limits)
+    }
+
+    fn may_have_jobs(&self) -> bool {
+        !self.job_limits.by_operation.is_empty()
     }
 
     fn operations(&self) -> Vec<&'static str> {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{RequestId, RingName};
 
 pub(in crate::state) const JOBS_PER_KEY_MAX: usize = 64;
+pub(crate) const PROGRESS_MAX_BYTES: usize = 64 * 1024;
 pub(crate) const DEFAULT_JOB_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const DEFAULT_JOB_ATTEMPTS: u32 = 10;
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -99,11 +100,20 @@ pub(in crate::state) struct JobStatus {
     pub(in crate::state) delay_ms: u64,
     /// `None` until the job has finished.
     pub(in crate::state) outcome: Option<JobOutcome>,
-    /// Whether the delay is a hold, because the job keeps crashing its worker.
+    /// Whether the delay is a hold, because the job keeps crashing its worker or node.
     pub(in crate::state) is_held_back: bool,
 }
 
-/// A change of a partition's jobs.
+/// Marks a job that was due when its node crashed, and so may have been the cause.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) struct CrashNote {
+    /// The further crashes that have interrupted it.
+    pub(in crate::state) crashes: u32,
+    /// Set before an attempt starts, so that the next owner knows whether the job was interrupted.
+    pub(in crate::state) is_running: bool,
+}
+
+/// A change of a partition's jobs. `Stored` and `Status` erase the job's crash note.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::state) enum JobRow {
     /// Replaces any job of the same key and name.
@@ -121,13 +131,27 @@ pub(in crate::state) enum JobRow {
         key: Arc<str>,
         name: Arc<str>,
     },
+    /// Does nothing if there is no such job.
+    CrashNote {
+        key: Arc<str>,
+        name: Arc<str>,
+        note: CrashNote,
+    },
 }
 
 impl JobRow {
+    pub(in crate::state) fn status(job: &KeyJob, status: JobStatus) -> Self {
+        Self::Status { key: Arc::clone(&job.key), name: Arc::clone(&job.name), status: Box::new(status) }
+    }
+
+    pub(in crate::state) fn crash_note(job: &KeyJob, note: CrashNote) -> Self {
+        Self::CrashNote { key: Arc::clone(&job.key), name: Arc::clone(&job.name), note }
+    }
+
     pub(in crate::state) fn key(&self) -> &Arc<str> {
         match self {
             Self::Stored { job, .. } => &job.key,
-            Self::Status { key, .. } | Self::Removed { key, .. } => key,
+            Self::Status { key, .. } | Self::Removed { key, .. } | Self::CrashNote { key, .. } => key,
         }
     }
 }

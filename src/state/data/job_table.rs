@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::due::DueIndex;
-use super::job::{JOBS_PER_KEY_MAX, JobOutcome, JobRow, JobStatus, KeyJob};
+use super::job::{CrashNote, JOBS_PER_KEY_MAX, JobOutcome, JobRow, JobStatus, KeyJob};
 use super::rows::remaining_ms;
 use crate::types::Time;
 
@@ -42,6 +42,7 @@ pub(in crate::state) struct StoredJob {
     pub(in crate::state) last_error: Option<String>,
     /// Its whole delay, if it is held back. That is longest for the job that has seen the most crashes.
     pub(in crate::state) hold: Option<Duration>,
+    pub(in crate::state) crash_note: Option<CrashNote>,
     /// When the next attempt may start, or when the job has finished.
     pub(in crate::state) due_at: Time,
     pub(in crate::state) phase: JobPhase,
@@ -118,6 +119,7 @@ pub(in crate::state) struct StartedJob {
     pub(in crate::state) job: Arc<KeyJob>,
     /// Of the earlier attempts.
     pub(in crate::state) failures: u32,
+    pub(in crate::state) crash_note: Option<CrashNote>,
     /// Cancelled, under the partition's lock, once the job is no longer running in this attempt.
     pub(in crate::state) interrupted: CancellationToken,
 }
@@ -129,6 +131,7 @@ pub(in crate::state) struct JobTable {
     bytes: u64,
     unfinished_bytes: u64,
     progress_bytes: u64,
+    crash_notes: usize,
     last_result_number: u64,
     held_back: BTreeSet<JobPlace>,
     /// The keys that have a finished job.
@@ -156,6 +159,14 @@ impl JobTable {
 
     pub(in crate::state) fn progress_bytes(&self) -> u64 {
         self.progress_bytes
+    }
+
+    pub(in crate::state) fn running(&self) -> u64 {
+        self.operations.values().map(|jobs| jobs.running).sum()
+    }
+
+    pub(in crate::state) fn has_crash_notes(&self) -> bool {
+        self.crash_notes > 0
     }
 
     /// In the order of their names.
@@ -206,6 +217,9 @@ impl JobTable {
                 self.update(&place, |_| Some(StoredJob { progress, progress_changes, ..stored }));
             }
             JobRow::Removed { key, name } => self.update(&(key, name), |_| None),
+            JobRow::CrashNote { key, name, note } => {
+                self.update(&(key, name), |stored| Some(StoredJob { crash_note: Some(note), ..stored? }));
+            }
         }
     }
 
@@ -220,7 +234,17 @@ impl JobTable {
         let hold = is_held_back.then_some(delay);
         let due_at = encoded_at + delay;
 
-        StoredJob { job, failures, last_error, hold, due_at, phase, progress: None, progress_changes: 0 }
+        StoredJob {
+            job,
+            failures,
+            last_error,
+            hold,
+            crash_note: None,
+            due_at,
+            phase,
+            progress: None,
+            progress_changes: 0,
+        }
     }
 
     /// The longest waiting job of the operation, if it is due.
@@ -238,8 +262,8 @@ impl JobTable {
         let phase = JobPhase::Running(interrupted.clone().drop_guard());
         self.update(&place, |stored| Some(StoredJob { phase, ..stored? }));
 
-        let StoredJob { job, failures, .. } = self.jobs.get(&place)?;
-        Some(StartedJob { job: Arc::clone(job), failures: *failures, interrupted })
+        let StoredJob { job, failures, crash_note, .. } = self.jobs.get(&place)?;
+        Some(StartedJob { job: Arc::clone(job), failures: *failures, crash_note: *crash_note, interrupted })
     }
 
     /// Returns the job to its place in the queue, unless the attempt has ended otherwise.
@@ -274,7 +298,7 @@ impl JobTable {
         }
     }
 
-    /// The jobs that wait because their worker keeps crashing while they run.
+    /// The jobs that wait because their worker or node keeps crashing while they run.
     pub(in crate::state) fn held_back(&self) -> impl Iterator<Item = &StoredJob> {
         self.held_back.iter().filter_map(|place| self.jobs.get(place))
     }
@@ -324,6 +348,7 @@ impl JobTable {
         self.bytes += stored.bytes();
         self.unfinished_bytes += stored.unfinished_bytes();
         self.progress_bytes += stored.progress_bytes();
+        self.crash_notes += usize::from(stored.crash_note.is_some());
 
         if stored.hold.is_some() && matches!(stored.phase, JobPhase::Waiting) {
             self.held_back.insert(place_of(&stored.job));
@@ -341,6 +366,7 @@ impl JobTable {
         self.bytes -= stored.bytes();
         self.unfinished_bytes -= stored.unfinished_bytes();
         self.progress_bytes -= stored.progress_bytes();
+        self.crash_notes -= usize::from(stored.crash_note.is_some());
 
         if stored.hold.is_some() {
             self.held_back.remove(&place_of(&stored.job));

@@ -132,9 +132,7 @@ impl SnapshotCursor {
     fn write_part(&mut self, state: &PartitionState, chunk: &mut ChunkWriter, now: Time) -> Result<bool, RowError> {
         match self {
             Self::Keys(start) => write_keys(start, state, chunk, now),
-            Self::Jobs(start) => chunk.add_from(start, state.jobs.all(), |_, stored| {
-                Row::Job(JobRow::Stored { job: Arc::clone(&stored.job), status: Box::new(stored.status(now)) })
-            }),
+            Self::Jobs(start) => write_jobs(start, state, chunk, now),
             Self::OutgoingSends(start) => chunk.add_from(start, state.sends.outgoing(), |&(target, position), send| {
                 Row::Send(SendRow::Outgoing { target, position, send: Arc::clone(send) })
             }),
@@ -171,6 +169,26 @@ fn write_keys(
         }
 
         *start = Excluded(Arc::clone(key));
+    }
+
+    Ok(true)
+}
+
+fn write_jobs(
+    start: &mut Bound<JobPlace>,
+    state: &PartitionState,
+    chunk: &mut ChunkWriter,
+    now: Time,
+) -> Result<bool, RowError> {
+    for (place, stored) in state.jobs.all().range((start.clone(), Unbounded)) {
+        let job_row = JobRow::Stored { job: Arc::clone(&stored.job), status: Box::new(stored.status(now)) };
+        let note_row = stored.crash_note.map(|note| JobRow::crash_note(&stored.job, note));
+
+        if !chunk.try_add([job_row].into_iter().chain(note_row).map(Row::Job))? {
+            return Ok(false);
+        }
+
+        *start = Excluded(place.clone());
     }
 
     Ok(true)

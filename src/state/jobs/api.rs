@@ -11,10 +11,16 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use crate::service::{BoxError, ServiceError};
-use crate::state::data::job::{DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobOutcome, JobSpec, KeyJob};
+use crate::state::data::job::{
+    DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobOutcome, JobSpec, KeyJob, PROGRESS_MAX_BYTES,
+};
 use crate::types::RequestId;
 
-const PROGRESS_MAX_BYTES: usize = 64 * 1024;
+const CRASH_DELAY_MAX: Duration = Duration::from_secs(30 * 60);
+/// Few crashes then suffice for a gap in which a long job can finish.
+const CRASH_DELAY_FACTOR: u32 = 3;
+/// From this crash in a row, each is a failed attempt. Guilty jobs would otherwise accumulate in a busy ring.
+const CRASHES_TO_FAIL: u32 = 10;
 
 /// A job for [`Turn::start_job`](crate::state::Turn::start_job).
 ///
@@ -200,14 +206,15 @@ impl JobAttempt {
 pub(crate) enum JobErrorKind {
     /// With the delay that the handler has asked for.
     Failed(Option<Duration>),
-    /// The work is done, but its result cannot be stored. Another attempt would only repeat the work.
-    ResultTooLarge,
+    /// The work is done, but its result cannot be stored. Another attempt would only repeat the work. With the bytes that
+    /// had arrived when that was known.
+    ResultTooLarge(usize),
     /// The job did not reach the handler, and this does not count as an attempt.
     NotStarted,
-    WorkerCrashed(JobCrash),
+    Crashed(JobCrash),
 }
 
-/// The consequences for a job of a crash of its worker, which other work may have caused.
+/// The consequences for a job of a crash of its worker or node, which other work may have caused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct JobCrash {
     /// The job waits for at least this long.
@@ -215,6 +222,16 @@ pub(crate) struct JobCrash {
     /// Whether it has seen so many crashes that an alert should name it.
     pub(crate) is_held_back: bool,
     pub(crate) is_failed_attempt: bool,
+}
+
+impl JobCrash {
+    /// The crash with this number. The first delays the job by `first_delay`.
+    pub(crate) fn in_a_row(crashes: u32, first_delay: Duration) -> Self {
+        let factor = CRASH_DELAY_FACTOR.saturating_pow(crashes.saturating_sub(1));
+        let delay = first_delay.saturating_mul(factor).min(CRASH_DELAY_MAX);
+
+        Self { delay, is_held_back: false, is_failed_attempt: crashes >= CRASHES_TO_FAIL }
+    }
 }
 
 /// Why an attempt at a job has failed. `?` converts any error to it. See [`NewJob`] for an example.
@@ -229,8 +246,8 @@ impl JobError {
     pub(super) fn is_failed_attempt(&self) -> bool {
         match self.kind {
             JobErrorKind::Failed(_) => true,
-            JobErrorKind::WorkerCrashed(crash) => crash.is_failed_attempt,
-            JobErrorKind::ResultTooLarge | JobErrorKind::NotStarted => false,
+            JobErrorKind::Crashed(crash) => crash.is_failed_attempt,
+            JobErrorKind::ResultTooLarge(_) | JobErrorKind::NotStarted => false,
         }
     }
 
@@ -284,7 +301,8 @@ impl JobResult {
     /// The job's result.
     ///
     /// # Errors
-    /// The cause, if the attempts are used up or the result was too large. The work may still have had an effect.
+    /// The cause, if the attempts are used up, the result was too large, or an operator has cancelled the job. The
+    /// work may still have had an effect.
     pub fn outcome(&self) -> Result<&Bytes, &str> {
         self.outcome.as_ref().map_err(String::as_str)
     }

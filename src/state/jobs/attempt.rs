@@ -1,6 +1,6 @@
 //! One attempt at a job: waits until its turn is durable, runs the handler, shows its progress, and commits its end.
 //!
-//! An attempt holds no key, and is no request of the ring, so a handoff does not wait for it. Start at
+//! An attempt holds no key, and is no request of the ring, so only the `grace` makes a handoff wait for it. Start at
 //! `AttemptTask::run`.
 
 use std::convert::Infallible;
@@ -13,11 +13,11 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::api::{JobAttempt, JobError};
+use super::api::{JobAttempt, JobError, JobErrorKind};
 use super::retry::next_status;
 use crate::rpc::trace::{Span, SpanRole, with_trace_context};
 use crate::service::Grant;
-use crate::state::data::job::{JobRow, JobStatus};
+use crate::state::data::job::{CrashNote, JobRow, JobStatus};
 use crate::state::data::job_table::StartedJob;
 use crate::state::data::rows::Row;
 use crate::state::partition::durability::{self, CommitRule};
@@ -36,7 +36,7 @@ pub(super) struct AttemptTask<'a> {
     pub(super) warnings: &'a Throttle,
     pub(super) grant: Grant,
     pub(super) started: StartedJob,
-    /// Includes the turn that started the job.
+    /// Includes the turn that started the job, and its crash note.
     pub(super) version: Version,
 }
 
@@ -70,8 +70,12 @@ impl AttemptTask<'_> {
         let bytes = ended.as_ref().map_or(0, Bytes::len);
         let _ = durability::admit_write(&self.grant, CommitRule::Replicated, bytes, OUTCOME_PATIENCE).await;
 
+        // A container that is out of memory can kill the worker a moment before it kills this node.
+        let has_crashed = matches!(ended, Err(JobError { kind: JobErrorKind::Crashed(_), .. }));
+        let kept_note = self.started.crash_note.filter(|_| has_crashed);
+
         match next_status(&self.started, ended, store.change_max_bytes, rng) {
-            Some(status) => self.commit(status),
+            Some(status) => self.commit(status, kept_note),
             None => sleep(RESTART_DELAY).await,
         }
     }
@@ -121,7 +125,7 @@ impl AttemptTask<'_> {
         }
     }
 
-    fn commit(&self, status: JobStatus) {
+    fn commit(&self, status: JobStatus, kept_note: Option<CrashNote>) {
         let store = &self.executor.store;
         let job = &self.started.job;
 
@@ -135,8 +139,10 @@ impl AttemptTask<'_> {
         let used_bytes = held.data.usage().total_bytes() + job.bytes(status.outcome.as_ref()) - job.bytes(None);
         held.data.free_replies(used_bytes.saturating_sub(store.quota_bytes()), store.clock.now());
 
-        let row = JobRow::Status { key: Arc::clone(&job.key), name: Arc::clone(&job.name), status: Box::new(status) };
-        if let Err(error) = store.commit_rows_to(held, &self.grant, vec![Row::Job(row)]) {
+        let note_row = kept_note.filter(|_| status.outcome.is_none()).map(|note| JobRow::crash_note(job, note));
+        let rows = [JobRow::status(job, status)].into_iter().chain(note_row).map(Row::Job).collect();
+
+        if let Err(error) = store.commit_rows_to(held, &self.grant, rows) {
             tracing::error!(key = ?job.key, job = ?job.name, %error, "cannot store the outcome of a job");
         }
     }

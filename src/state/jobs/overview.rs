@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::health::JobCounts;
 use crate::rpc::Rejection;
-use crate::state::api::handler::JobLimits;
+use crate::state::api::job_limits::JobLimits;
 use crate::state::data::due::{Stall, StallRank};
 use crate::state::data::job::KeyJob;
 use crate::state::data::job_table::{JobPhase, StoredJob};
@@ -120,7 +120,7 @@ impl JobOverview<'_> {
         let operation = &*job.spec.operation;
 
         match self.limits.get(operation) {
-            None => Some(format!(r#"the worker does not list '{operation}' under "jobs""#)),
+            None => Some(self.limits.describe_missing(operation)),
             Some(0) => Some(format!(r#"the worker's limit for '{operation}' under "jobs" is 0"#)),
             Some(_) => find_obstacle(self.held, &job.key, self.quota, self.now),
         }
@@ -135,6 +135,9 @@ impl JobOverview<'_> {
         let final_error = stored.outcome().and_then(|outcome| outcome.clone().err());
 
         let (stage, obstacle) = match stored.phase {
+            JobPhase::Waiting if self.held.grace.is_some() => {
+                (JobStage::Waiting, Some("its partition is about to move, and waits for its running jobs".to_owned()))
+            }
             JobPhase::Waiting => (JobStage::Waiting, self.obstacle_for(&stored.job)),
             JobPhase::Running(_) => (JobStage::Running, None),
             JobPhase::Finished { .. } => (JobStage::Finished, None),
@@ -155,7 +158,7 @@ impl JobOverview<'_> {
     /// Also those of an operation that the worker does not offer at present, because the alert refers to this list.
     pub(in crate::state) fn failing_keys(&self) -> impl Iterator<Item = &str> {
         let is_failing = |stored: &&StoredJob| {
-            let is_offered = self.limits.get(&*stored.job.spec.operation).is_some_and(|limit| *limit > 0);
+            let is_offered = self.limits.get(&stored.job.spec.operation).is_some_and(|limit| limit > 0);
             stored.last_error.is_some() || !is_offered && matches!(stored.phase, JobPhase::Waiting)
         };
 
@@ -166,8 +169,13 @@ impl JobOverview<'_> {
     pub(in crate::state) fn count(&self, totals: &mut BTreeMap<String, JobCounts>) {
         for (operation, jobs) in self.held.data.jobs.operations() {
             let oldest_wait_ms = jobs.next().map_or(0, |(due_at, _)| age_ms(self.now.since(*due_at)));
-            let counts =
-                JobCounts { running: jobs.running, waiting: jobs.waiting(), finished: jobs.finished, oldest_wait_ms };
+            let counts = JobCounts {
+                running: jobs.running,
+                waiting: jobs.waiting(),
+                finished: jobs.finished,
+                oldest_wait_ms,
+                delaying_moves: if self.held.grace.is_some() { jobs.running } else { 0 },
+            };
 
             totals.entry(operation.to_string()).or_default().add(&counts);
         }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::api::{JobError, JobErrorKind};
-use crate::state::data::job::JobStatus;
-use crate::state::data::job_table::StartedJob;
+use super::api::{JobCrash, JobError, JobErrorKind};
+use crate::state::data::job::{JobSpec, JobStatus};
+use crate::state::data::job_table::{StartedJob, StoredJob};
 use crate::state::data::rows::remaining_ms;
 use crate::types::{Backoff, RandomSource};
 
@@ -14,6 +14,8 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Long enough for the last crashed node to be back.
+const NODE_CRASH_DELAY_MIN: Duration = Duration::from_secs(30);
 /// A delay grows by up to this fraction (1/n), so that jobs that have failed together do not return together.
 const JITTER_DIVISOR: u64 = 4;
 
@@ -33,30 +35,49 @@ pub(super) fn next_status(
         Ok(result) if spec.body.len() + result.len() <= max_bytes => {
             return Some(finished(Ok(Bytes::copy_from_slice(&result))));
         }
-        Ok(_) => return Some(finished(Err(describe_oversize(max_bytes)))),
+        Ok(result) => return Some(finished(Err(describe_oversize(&result.len().to_string(), max_bytes)))),
         Err(error) => error,
     };
 
     let (delay_ms, is_held_back) = match error.kind {
         JobErrorKind::NotStarted => return None,
-        JobErrorKind::ResultTooLarge => return Some(finished(Err(describe_oversize(max_bytes)))),
+        JobErrorKind::ResultTooLarge(bytes) => {
+            return Some(finished(Err(describe_oversize(&format!("at least {bytes}"), max_bytes))));
+        }
         JobErrorKind::Failed(retry_after) => (delay_ms_after_failure(started.failures, retry_after, rng), false),
-        JobErrorKind::WorkerCrashed(crash) => (delay_ms_after_crash(crash.delay, rng), crash.is_held_back),
+        JobErrorKind::Crashed(crash) => (delay_ms_after_crash(crash.delay, rng), crash.is_held_back),
     };
 
+    let waiting = JobStatus { failures: started.failures, delay_ms, is_held_back, ..JobStatus::default() };
+    Some(with_error(waiting, &error, spec))
+}
+
+/// The status of a job that has been running at this many crashes of its node, after the one that got it noted.
+pub(super) fn status_after_node_crash(stored: &StoredJob, crashes: u32, rng: &RandomSource) -> JobStatus {
+    let crash = JobCrash::in_a_row(crashes, NODE_CRASH_DELAY_MIN);
+    let cause = format!("its node failed {} times while this job was due or running", crashes.saturating_add(1));
+
+    let delay_ms = delay_ms_after_crash(crash.delay, rng);
+    let waiting = JobStatus { failures: stored.failures, delay_ms, is_held_back: true, ..JobStatus::default() };
+
+    with_error(waiting, &JobError { cause, kind: JobErrorKind::Crashed(crash) }, &stored.job.spec)
+}
+
+/// Adds the error to the status with which the job would wait. Ends the job instead if that was its last attempt.
+fn with_error(waiting: JobStatus, error: &JobError, spec: &JobSpec) -> JobStatus {
     let cause = format!("{:.300}", error.cause);
-    let failures = started.failures.saturating_add(error.is_failed_attempt().into());
+    let failures = waiting.failures.saturating_add(error.is_failed_attempt().into());
 
     if error.is_failed_attempt() && failures >= spec.attempts {
         let cause = format!("attempt {failures} of {} failed: {cause}", spec.attempts);
-        return Some(JobStatus { failures, ..finished(Err(cause)) });
+        return JobStatus { failures, outcome: Some(Err(cause)), ..JobStatus::default() };
     }
 
-    Some(JobStatus { failures, last_error: Some(cause), delay_ms, outcome: None, is_held_back })
+    JobStatus { failures, last_error: Some(cause), ..waiting }
 }
 
-fn describe_oversize(max_bytes: usize) -> String {
-    format!("the result is too large: a job's body and result may have {max_bytes} bytes together")
+fn describe_oversize(size: &str, max_bytes: usize) -> String {
+    format!("the result is too large: it has {size} bytes, and a job's body and result may have {max_bytes} together")
 }
 
 fn delay_ms_after_failure(earlier_failures: u32, retry_after: Option<Duration>, rng: &RandomSource) -> u64 {

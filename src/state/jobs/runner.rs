@@ -6,10 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::attempt::AttemptTask;
+use super::crash_notes;
 use super::overview::{next_to_start, usage_with_progress};
 use crate::node::Ring;
-use crate::state::api::handler::JobLimits;
+use crate::state::api::job_limits::JobLimits;
+use crate::state::data::job::{CrashNote, JobRow};
+use crate::state::data::rows::Row;
 use crate::state::service::StateService;
+use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Throttle, Time};
 
 /// How soon a due job is looked at again. The end of an attempt wakes the runner, but a freed quota or a new limit
@@ -83,6 +87,7 @@ impl JobRunner {
         }
 
         let Some(ring) = executor.ring() else { return Some(RECHECK_DELAY) };
+        let takes_notes = crash_notes::are_supported(executor) == Some(true);
         let limits = executor.handler.job_limits();
         let mut recheck = None;
         let mut started = 0;
@@ -96,7 +101,7 @@ impl JobRunner {
                 return Some(Duration::ZERO);
             }
 
-            if self.has_room(&head.operation, &limits) && self.start(&ring, &head, now) {
+            if self.has_room(&head.operation, &limits) && self.start(&ring, &head, takes_notes, now) {
                 started += 1;
                 heads.extend(self.successor_of(head));
             } else {
@@ -107,13 +112,20 @@ impl JobRunner {
         recheck
     }
 
+    /// Also reviews the crash notes of new partitions, because that can change their queues.
     fn queue_heads(&self) -> BTreeSet<QueueHead> {
         let mut heads = BTreeSet::new();
 
         for (partition, slot) in self.service.executor.store.slots() {
-            let held = slot.lock();
+            let mut held = slot.lock();
             if held.grant.is_none() {
                 continue;
+            }
+
+            if let Some(grant) = held.unreviewed_since.and_then(|_| held.grant.clone()) {
+                drop(held);
+                crash_notes::review(&self.service.executor, &grant);
+                held = slot.lock();
             }
 
             for (operation, jobs) in held.data.jobs.operations() {
@@ -135,23 +147,39 @@ impl JobRunner {
     fn has_room(&self, operation: &str, limits: &JobLimits) -> bool {
         let running = self.running().get(operation).copied().unwrap_or(0);
 
-        limits.get(operation).is_some_and(|limit| running < *limit)
+        limits.get(operation).is_some_and(|limit| running < limit)
     }
 
     /// Returns false if no job of the queue can start at present.
-    fn start(self: &Arc<Self>, ring: &Ring, head: &QueueHead, now: Time) -> bool {
+    fn start(self: &Arc<Self>, ring: &Ring, head: &QueueHead, takes_notes: bool, now: Time) -> bool {
         let store = &self.service.executor.store;
         let mut held = store.slot(head.partition).lock();
 
         let Some(grant) = held.active_grant().cloned() else { return false };
+        if held.grace.is_some() || held.unreviewed_since.is_some() {
+            return false;
+        }
 
         let excess_bytes = usage_with_progress(&held.data).total_bytes().saturating_sub(store.quota_bytes());
         held.data.free_replies(excess_bytes, now);
 
         let Some(job) = next_to_start(&held, &head.operation, &store.account.quota(), now) else { return false };
-        let Some(started) = held.data.jobs.start(&job) else { return false };
-        let version = held.data.version();
-        drop(held);
+        let Some(mut started) = held.data.jobs.start(&job) else { return false };
+        let mut version = held.data.version();
+
+        started.crash_note =
+            started.crash_note.filter(|_| takes_notes).map(|note| CrashNote { is_running: true, ..note });
+        let noted = match started.crash_note {
+            Some(note) => store.commit_rows_to(held, &grant, vec![Row::Job(JobRow::crash_note(&job, note))]).ok(),
+            None => {
+                drop(held);
+                None
+            }
+        };
+
+        if let Some(noted) = noted.filter(|_| guard::holds(Guard::CrashNoteFirst)) {
+            version = noted;
+        }
 
         *self.running().entry(Arc::clone(&head.operation)).or_default() += 1;
         let slot = JobSlot { runner: Arc::clone(self), operation: Arc::clone(&head.operation) };

@@ -13,6 +13,7 @@ use crate::service::ServiceError;
 use crate::state::protocol::inspection::{self, KeyPage, KeyState, ListRequest};
 use crate::state::protocol::operation::InternalOperation;
 use crate::state::protocol::report::KeyReport;
+use crate::state::watch::cursor::Cursor;
 use crate::state::watch::hub::{ReplyHub, ReplyStream};
 use crate::types::RequestId;
 
@@ -126,15 +127,55 @@ impl StateClient {
     /// # Ok(()) }
     /// ```
     pub async fn watch(&self, key: &str, operation: &str, body: impl Into<Bytes>) -> Result<ReplyStream, CallError> {
-        let mut replies = self.subscribe(key, operation, body.into())?;
+        let mut replies = self.subscribe(key, operation, body.into(), None)?;
+        replies.confirm().await?;
+
+        Ok(replies)
+    }
+
+    /// Like [`StateClient::watch`], for a read that replies with only what follows a cursor. `cursor` is JSON, and
+    /// `null` to begin with. The read gets it as the field `cursor` of its body, which must be empty or a JSON object.
+    ///
+    /// Once a reply is taken from the stream, its field `cursor` replaces the watch's, so no such reply is skipped. The
+    /// next read runs when the key changes, or within 50 ms if the reply has `"more": true`.
+    ///
+    /// # Errors
+    /// As [`StateClient::watch`], or if `cursor` is not JSON of up to 256 bytes, or `body` cannot take that field.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use futures::StreamExt;
+    ///
+    /// # async fn example(client: nats_ring::state::StateClient) -> Result<(), nats_ring::BoxError> {
+    /// let mut replies = client.watch_from("lobby", "messages", "", "null").await?;
+    ///
+    /// while let Some(event) = replies.next().await {
+    ///     println!("{event:?}; resume from {:?}", replies.cursor());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn watch_from(
+        &self,
+        key: &str,
+        operation: &str,
+        body: impl Into<Bytes>,
+        cursor: &str,
+    ) -> Result<ReplyStream, CallError> {
+        let mut replies = self.subscribe(key, operation, body.into(), Some(Cursor::parse(cursor.as_bytes())?))?;
         replies.confirm().await?;
 
         Ok(replies)
     }
 
     /// Like `watch`, without waiting for the owner.
-    pub(crate) fn subscribe(&self, key: &str, operation: &str, body: Bytes) -> Result<ReplyStream, ServiceError> {
-        self.watches.subscribe(key, operation, body)
+    pub(crate) fn subscribe(
+        &self,
+        key: &str,
+        operation: &str,
+        body: Bytes,
+        cursor: Option<Cursor>,
+    ) -> Result<ReplyStream, ServiceError> {
+        self.watches.subscribe(key, operation, body, cursor)
     }
 
     /// Replaces or creates the key's state, and keeps its timers, jobs and messages. Runs in order with the key's turns.
@@ -181,6 +222,25 @@ impl StateClient {
         let response = self.request(key, InternalOperation::Skip, Bytes::new(), Resend::Once(self.request_id)).await?;
 
         Ok(inspection::decode_extended(&response)?)
+    }
+
+    /// Ends a waiting or running job, and returns whether there was one of this name. Unlike after
+    /// [`Turn::cancel_job`](crate::state::Turn::cancel_job), the key gets the job's [result](crate::state::JobResult),
+    /// which is an error. The work may still have had an effect.
+    ///
+    /// # Errors
+    /// [`CallError`] as for any call.
+    pub async fn cancel_job(&self, key: &str, name: &str) -> Result<bool, CallError> {
+        self.call(key, InternalOperation::CancelJob, inspection::encode(&name)?, Resend::Once(self.request_id)).await
+    }
+
+    /// Ends the delay of a waiting job, and returns whether there was one of this name. The job then starts as soon as
+    /// its operation has a free slot, and keeps its count of failed attempts.
+    ///
+    /// # Errors
+    /// [`CallError`] as for any call.
+    pub async fn retry_job(&self, key: &str, name: &str) -> Result<bool, CallError> {
+        self.call(key, InternalOperation::RetryJob, inspection::encode(&name)?, Resend::Once(self.request_id)).await
     }
 
     /// Lists up to `limit` keys that start with `prefix` and have a state, a timer or a job, in ascending order. To

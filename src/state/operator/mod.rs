@@ -5,5 +5,6 @@
 
 pub(super) mod client;
 mod discard;
+mod jobs;
 pub(super) mod queries;
 mod repair;

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use serde_json::value::RawValue;
 
+use super::jobs;
 use crate::service::{CallerHeaders, Grant, Request, ServiceError};
 use crate::state::api::handler::TurnOutput;
 use crate::state::api::turn::{TimerUpdate, TurnEffects, Update};
 use crate::state::backup::records;
 use crate::state::data::due::DueKind;
 use crate::state::data::job::KeyJob;
+use crate::state::data::job_table::JobPlace;
 use crate::state::data::rows::MessageId;
 use crate::state::data::sends::KeySend;
 use crate::state::partition::account::MemoryAccount;
@@ -50,6 +52,8 @@ impl TurnExecutor {
             InternalOperation::Set => plan_replacement(&request.payload)?,
             InternalOperation::Delete => plan_deletion(&*self.store.owned(grant)?, &key, &request.payload)?,
             InternalOperation::Discard => plan_discard(&*self.store.owned(grant)?, &self.store.account, &key)?,
+            InternalOperation::CancelJob => reply_with(jobs::cancel(self, grant, &job_place(&key, request)?)?)?,
+            InternalOperation::RetryJob => reply_with(jobs::retry(self, grant, &job_place(&key, request)?)?)?,
             _ => plan_skip(&*self.store.owned(grant)?, &key)?,
         };
 
@@ -70,6 +74,14 @@ impl TurnExecutor {
 
         Ok(finished)
     }
+}
+
+fn job_place(key: &Arc<str>, request: &Request) -> Result<JobPlace, ServiceError> {
+    Ok((Arc::clone(key), inspection::decode(&request.payload)?))
+}
+
+fn reply_with(has_changed: bool) -> Result<TurnOutput, ServiceError> {
+    Ok(TurnOutput { reply: inspection::encode(&has_changed)?, effects: TurnEffects::default() })
 }
 
 fn plan_deletion(held: &HeldPartition, key: &Arc<str>, payload: &[u8]) -> Result<TurnOutput, ServiceError> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
 use crate::consumer::StreamMessage;
@@ -88,6 +88,10 @@ pub(in crate::state) struct HeldPartition {
     pub(in crate::state) grant: Option<Grant>,
     /// Cancelled when the release of that grant begins.
     pub(in crate::state) releasing: CancellationToken,
+    /// Set while no job may start, because the partition is about to move.
+    pub(in crate::state) grace: Option<DropGuard>,
+    /// When this ownership began, until the crash notes of the jobs have been reviewed.
+    pub(in crate::state) unreviewed_since: Option<Time>,
     /// The messages that the owner has failed to publish.
     pub(in crate::state) failed_messages: BTreeMap<MessageId, AttemptRecord>,
     /// When they are retried.
@@ -125,6 +129,7 @@ impl HeldPartition {
     /// Forgets this owner's attempts, interrupts its jobs, and wakes its watchers.
     pub(in crate::state) fn release(&mut self) {
         self.grant = None;
+        self.grace = None;
         self.failed_messages.clear();
         self.failed_deliveries.clear();
         self.watched_keys.clear();

@@ -101,6 +101,10 @@ operations! {
     Skip = "$skip", Write, Commit;
     /// Discards the sends that the key has received, and returns their number.
     Discard = "$discard", Write, Commit;
+    /// Takes the name of a job, and ends it with an error. Returns false unless it was waiting or running.
+    CancelJob = "$cancel-job", Write, Commit;
+    /// Takes the name of a job, and ends its delay. Returns false unless it was waiting.
+    RetryJob = "$retry-job", Write, Commit;
 
     /// Takes a prefix. Returns the `StateCensus` of the key's partition, extended by its `details` and by
     /// `takes_jobs`.

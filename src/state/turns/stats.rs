@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::store::StateStore;
 use super::transition::TurnKind;
 use crate::health::{JobCounts, StateOccupancy, Vitals};
-use crate::state::api::handler::JobLimits;
+use crate::state::api::job_limits::JobLimits;
 use crate::state::data::partition::PartitionState;
 use crate::state::data::quota::Quota;
 use crate::state::jobs::overview::JobOverview;
@@ -41,6 +41,7 @@ pub(in crate::state) struct Counters {
 pub(in crate::state) struct OlderMembers {
     pub(in crate::state) without_sends: Option<NodeName>,
     pub(in crate::state) without_jobs: Option<NodeName>,
+    pub(in crate::state) without_crash_notes: Option<NodeName>,
 }
 
 impl OlderMembers {
@@ -52,6 +53,9 @@ impl OlderMembers {
             }
             Self { without_jobs: Some(node), .. } if !data.jobs.all().is_empty() => {
                 (node, "before 0.7, and cannot replicate jobs")
+            }
+            Self { without_crash_notes: Some(node), .. } if data.jobs.has_crash_notes() => {
+                (node, "before 0.8, and cannot replicate the jobs that were due at the last crash")
             }
             _ => return None,
         };
@@ -154,7 +158,7 @@ impl StateStats {
             ..Self::default()
         };
 
-        stats.jobs.extend(limits.keys().map(|operation| (operation.clone(), JobCounts::default())));
+        stats.jobs.extend(limits.by_operation.keys().map(|operation| (operation.clone(), JobCounts::default())));
 
         let now = store.clock.now();
         let mut stall = store.oldest_departed_stall();

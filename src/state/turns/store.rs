@@ -201,6 +201,8 @@ impl StateStore {
 
         held.grant = Some(grant.clone());
         held.releasing = CancellationToken::new();
+        held.grace = None;
+        held.unreviewed_since = (!held.data.jobs.all().is_empty()).then(|| self.clock.now());
         self.record_sends(&mut held);
         drop(held);
 

@@ -64,14 +64,12 @@ pub(super) fn check_effects(
 fn check_job(name: &str, job: &JobSpec, handler: &dyn RawHandler) -> Result<(), String> {
     job.check(name)?;
 
-    let operation = &*job.operation;
-    if handler.job_limits().contains_key(operation) {
-        return Ok(());
-    }
+    let limits = handler.job_limits();
 
-    Err(format!(
-        r#"cannot start the job '{name:.64}': the worker does not list '{operation}' under "jobs", as in {{"{operation}": 10}}"#
-    ))
+    match limits.get(&job.operation) {
+        Some(_) => Ok(()),
+        None => Err(format!("cannot start the job '{name:.64}': {}", limits.describe_missing(&job.operation))),
+    }
 }
 
 fn check_send(RequestedSend { key, operation, .. }: &RequestedSend, handler: &dyn RawHandler) -> Result<(), String> {

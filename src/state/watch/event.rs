@@ -6,10 +6,12 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::cursor::{Continuation, Cursor};
 use crate::service::ServiceError;
 use crate::state::protocol::full_reply::FullReply;
 
-/// An item of a [`ReplyStream`](crate::state::ReplyStream). Each replaces the one before it.
+/// An item of a [`ReplyStream`](crate::state::ReplyStream). Each replaces the one before it, unless the watch has a
+/// [cursor](crate::state::StateClient::watch_from).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplyEvent {
@@ -26,6 +28,8 @@ pub(crate) struct SharedEvent {
     pub(crate) event: ReplyEvent,
     /// The worker's own body for a rejection, with `--pass-status`.
     pub(crate) rejection_body: Option<Bytes>,
+    /// Set for each reply of a read with a cursor.
+    pub(crate) continuation: Option<Continuation>,
     /// Lets the watchers share the encoded event too. `None` if there was no memory for it.
     #[cfg(feature = "cli")]
     pub(crate) encoded: OnceLock<Option<Bytes>>,
@@ -36,6 +40,7 @@ impl From<ReplyEvent> for SharedEvent {
         Self {
             event,
             rejection_body: None,
+            continuation: None,
             #[cfg(feature = "cli")]
             encoded: OnceLock::new(),
         }
@@ -55,6 +60,16 @@ impl SharedEvent {
             }
             Some(FullReply { body, .. }) => ReplyEvent::Reply(body).into(),
             None => ReplyEvent::Reply(reply).into(),
+        }
+    }
+
+    /// Adds the continuation to the reply of a read from `cursor`.
+    pub(super) fn continued_from(self, cursor: Option<&Cursor>) -> Self {
+        let (ReplyEvent::Reply(reply), Some(cursor)) = (&self.event, cursor) else { return self };
+
+        match Continuation::after(reply, cursor) {
+            Ok(continuation) => Self { continuation: Some(continuation), ..self },
+            Err(error) => ReplyEvent::Failed(error).into(),
         }
     }
 

@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures::Stream;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::cursor::{self, Cursor};
 use super::event::{ReplyEvent, SharedEvent};
 use super::reader::{KeyReader, ReaderContext};
-use super::watchers::{Mailbox, WatcherId};
+use super::watchers::{ReadRequest, WatcherId};
 use super::wire::WatchedRead;
 use crate::rpc::Caller;
 use crate::service::ServiceError;
-use crate::state::protocol::inspection;
 use crate::state::turns::validation::parse_key;
 use crate::types::{ErrorCode, run_catching_panic, spawn_boxed};
 
@@ -55,6 +55,7 @@ impl ReplyHub {
         key: &str,
         operation: &str,
         body: Bytes,
+        cursor: Option<Cursor>,
     ) -> Result<ReplyStream, ServiceError> {
         parse_key(key.as_bytes())?;
 
@@ -64,20 +65,25 @@ impl ReplyHub {
             return Err(ServiceError::new(ErrorCode::TooLarge, message));
         }
 
-        let request = inspection::encode(&WatchedRead { operation: operation.to_owned(), body })?;
+        if cursor.is_some() {
+            cursor::check_body(&body)?;
+        }
+
+        // A slice of a request would keep the whole receive buffer in memory.
+        let read = Arc::new(WatchedRead { operation: operation.to_owned(), body: Bytes::copy_from_slice(&body) });
         let key = Bytes::copy_from_slice(key.as_bytes());
 
         let mut tasks = self.tasks();
         tasks.route_monitor.get_or_insert_with(|| self.spawn_route_monitor());
 
         let reader = &tasks.keys.entry(key.clone()).or_insert_with(|| self.spawn_reader(key)).reader;
-        let watcher = reader.watchers().add(request);
-        reader.has_new_watcher.notify_one();
+        let watcher = reader.watchers().add(ReadRequest { read, cursor: cursor.clone() });
+        reader.needs_read.notify_one();
 
-        Ok(ReplyStream { hub: Arc::clone(self), reader: Arc::clone(reader), watcher })
+        Ok(ReplyStream { hub: Arc::clone(self), reader: Arc::clone(reader), watcher, cursor })
     }
 
-    fn unsubscribe(&self, reader: &KeyReader, watcher: &WatcherId) {
+    fn unsubscribe(&self, reader: &KeyReader, watcher: WatcherId) {
         let mut tasks = self.tasks();
         reader.watchers().remove(watcher);
 
@@ -113,13 +119,23 @@ pub struct ReplyStream {
     hub: Arc<ReplyHub>,
     reader: Arc<KeyReader>,
     watcher: WatcherId,
+    cursor: Option<Cursor>,
 }
 
 impl ReplyStream {
+    /// The JSON with which [`StateClient::watch_from`](crate::state::StateClient::watch_from) would continue after the
+    /// replies taken so far. `None` for a watch without a cursor.
+    pub fn cursor(&self) -> Option<&str> {
+        self.cursor.as_ref().map(Cursor::as_str)
+    }
+
     /// Waits for the first event for as long as one read may take, and leaves it in the stream. Fails if the owner does
     /// not accept the request.
     pub(crate) async fn confirm(&mut self) -> Result<(), ServiceError> {
-        let first = poll_fn(|context| self.poll_mailbox(|mailbox| mailbox.peek(context.waker())));
+        let first = poll_fn(|context| {
+            self.reader.watchers().peek(self.watcher, context.waker()).map_or(Poll::Pending, Poll::Ready)
+        });
+
         let Ok(first) = tokio::time::timeout(self.hub.context.read_timeout, first).await else { return Ok(()) };
 
         match &first.event {
@@ -129,13 +145,17 @@ impl ReplyStream {
     }
 
     pub(crate) fn poll_shared(&mut self, context: &Context<'_>) -> Poll<Arc<SharedEvent>> {
-        self.poll_mailbox(|mailbox| mailbox.take(context.waker()))
-    }
+        let Some(taken) = self.reader.watchers().take(self.watcher, context.waker()) else { return Poll::Pending };
 
-    fn poll_mailbox(&self, read: impl FnOnce(&mut Mailbox) -> Option<Arc<SharedEvent>>) -> Poll<Arc<SharedEvent>> {
-        let event = self.reader.watchers().mailbox(&self.watcher).and_then(read);
+        if taken.needs_read {
+            self.reader.needs_read.notify_one();
+        }
 
-        event.map_or(Poll::Pending, Poll::Ready)
+        if let Some(continuation) = &taken.event.continuation {
+            self.cursor = Some(continuation.cursor.clone());
+        }
+
+        Poll::Ready(taken.event)
     }
 }
 
@@ -149,7 +169,7 @@ impl Stream for ReplyStream {
 
 impl Drop for ReplyStream {
     fn drop(&mut self) {
-        self.hub.unsubscribe(&self.reader, &self.watcher);
+        self.hub.unsubscribe(&self.reader, self.watcher);
     }
 }
 

@@ -3,8 +3,10 @@
 //!
 //! - `wire` has the two requests, which `owner` executes.
 //! - `hub` runs one `reader` for each watched key, and `watchers` decides what it reads and who gets the `event`.
+//! - `cursor` lets a read reply with only what is new to a watcher.
 //! - `routes` ends the waits that a failover or a reconnect may have lost.
 
+pub(super) mod cursor;
 pub(super) mod event;
 pub(super) mod hub;
 pub(super) mod owner;

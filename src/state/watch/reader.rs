@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::event::{ReplyEvent, SharedEvent};
 use super::routes::RouteMonitor;
 use super::watchers::{KeyWatchers, StartedRead};
-use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome};
+use super::wire::{KeyDigest, WAIT_TIME, WatchedOutcome, WatchedRead};
 use crate::rpc::{CallError, CallOptions, Caller, Resend, RouterRef};
 use crate::service::ServiceError;
 use crate::state::protocol::inspection;
@@ -88,20 +88,15 @@ pub(super) struct KeyReader {
     pub(super) key: Bytes,
     context: Arc<ReaderContext>,
     watchers: Mutex<KeyWatchers>,
-    pub(super) has_new_watcher: Notify,
+    /// Notified when a watcher has joined a group.
+    pub(super) needs_read: Notify,
     /// Whether the last read took `SLOW_READ_TIME`.
     is_slow: AtomicBool,
 }
 
 impl KeyReader {
     pub(super) fn new(key: Bytes, context: Arc<ReaderContext>) -> Self {
-        Self {
-            key,
-            context,
-            watchers: Mutex::default(),
-            has_new_watcher: Notify::new(),
-            is_slow: AtomicBool::new(false),
-        }
+        Self { key, context, watchers: Mutex::default(), needs_read: Notify::new(), is_slow: AtomicBool::new(false) }
     }
 
     pub(super) fn watchers(&self) -> MutexGuard<'_, KeyWatchers> {
@@ -127,7 +122,7 @@ impl KeyReader {
                 () = &mut wait.ended => return,
                 () = ready(()), if delay == Some(Duration::ZERO) => Box::pin(self.read_next(&mut wait)).await,
                 Some(()) = OptionFuture::from(delay.map(sleep)) => {}
-                () = self.has_new_watcher.notified() => {}
+                () = self.needs_read.notified() => {}
             }
         }
     }
@@ -163,7 +158,7 @@ impl KeyReader {
         let permit = permits.acquire().await;
 
         let read = self.watchers().start_read(self.context.now())?;
-        let mut response = pin!(self.request_read(read.request.clone()));
+        let mut response = pin!(self.request_read(read.request.to_wire()));
 
         let prompt_response = timeout(SLOW_READ_TIME, &mut response).await;
         self.is_slow.store(prompt_response.is_err(), Ordering::Relaxed);
@@ -175,7 +170,9 @@ impl KeyReader {
         }
     }
 
-    async fn request_read(&self, request: Bytes) -> Result<WatchedOutcome, CallError> {
+    async fn request_read(&self, read: WatchedRead) -> Result<WatchedOutcome, CallError> {
+        let request = inspection::encode(&read)?;
+
         // With a request ID, the owner merges the attempts of a slow read instead of running each of them.
         let options = CallOptions { timeout: self.context.read_timeout, resend: Resend::Once(None) };
         let reply =

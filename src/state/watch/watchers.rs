@@ -2,31 +2,51 @@
 //!
 //! Watchers with the same request form a *group*, and share its reads. A *round* lasts while the key has one digest,
 //! and each group is read once in it. The groups take turns, so a key that keeps changing starves none of them.
+//!
+//! A reply that changes a watcher's cursor takes it out of its group. Once it has taken that reply, it joins the group
+//! of the new cursor. A slow watcher thus misses nothing, and causes no reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use bytes::Bytes;
-
+use super::cursor::Cursor;
 use super::event::{ReplyEvent, SharedEvent};
+use super::wire::WatchedRead;
 use crate::types::Time;
 use crate::types::guard::{self, Guard};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// The pause after a reply that has more to come.
+const MORE_DELAY: Duration = Duration::from_millis(50);
 
-pub(super) struct WatcherId {
-    /// The encoded `WatchedRead`.
-    request: Bytes,
-    number: u64,
+/// Later watchers have higher numbers.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WatcherId(u64);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReadRequest {
+    /// Its body lacks the cursor.
+    pub(super) read: Arc<WatchedRead>,
+    pub(super) cursor: Option<Cursor>,
+}
+
+impl ReadRequest {
+    /// The request as the owner gets it.
+    pub(super) fn to_wire(&self) -> WatchedRead {
+        let WatchedRead { operation, body } = (*self.read).clone();
+        let with_cursor = self.cursor.as_ref().map(|cursor| cursor.add_to(&body));
+
+        WatchedRead { operation, body: with_cursor.unwrap_or(body) }
+    }
 }
 
 /// The one event that a watcher has yet to take.
 #[derive(Default)]
-pub(super) struct Mailbox {
+struct Mailbox {
     pending: Option<Arc<SharedEvent>>,
     latest_fingerprint: Option<u64>,
     taken_fingerprint: Option<u64>,
@@ -48,7 +68,7 @@ impl Mailbox {
     }
 
     /// Without an event, registers the waker.
-    pub(super) fn peek(&mut self, waker: &Waker) -> Option<Arc<SharedEvent>> {
+    fn peek(&mut self, waker: &Waker) -> Option<Arc<SharedEvent>> {
         if self.pending.is_none() {
             self.waker = Some(waker.clone());
         }
@@ -57,12 +77,27 @@ impl Mailbox {
     }
 
     /// Like `peek`, and removes the event.
-    pub(super) fn take(&mut self, waker: &Waker) -> Option<Arc<SharedEvent>> {
+    fn take(&mut self, waker: &Waker) -> Option<Arc<SharedEvent>> {
         self.peek(waker)?;
         self.taken_fingerprint = self.latest_fingerprint;
 
         self.pending.take()
     }
+}
+
+/// How current a watcher is after a reply.
+#[derive(Clone, Copy)]
+struct Coverage {
+    round: u64,
+    /// When to read again within that round.
+    more_at: Option<Time>,
+}
+
+struct Watcher {
+    request: ReadRequest,
+    mailbox: Mailbox,
+    /// Set while it is in no group, because its pending reply has changed its request.
+    between_groups: Option<Coverage>,
 }
 
 #[derive(Clone, Copy)]
@@ -73,20 +108,25 @@ enum LastRead {
 
 #[derive(Default)]
 struct WatcherGroup {
-    mailboxes: BTreeMap<u64, Mailbox>,
-    /// Whether a watcher has joined since the last read began.
-    has_new_watcher: bool,
+    members: BTreeSet<WatcherId>,
+    /// When a member needs a read, whatever the last one was.
+    wanted_at: Option<Time>,
     last_read: Option<LastRead>,
 }
 
 impl WatcherGroup {
     fn due_at(&self, current_round: u64) -> Option<Time> {
-        match self.last_read {
-            _ if self.has_new_watcher => Some(Time::ZERO),
+        let after_last_read = match self.last_read {
             Some(LastRead::Decided { round }) if round == current_round => None,
             Some(LastRead::Failed { at, retry_delay }) => Some(at + retry_delay),
             Some(LastRead::Decided { .. }) | None => Some(Time::ZERO),
-        }
+        };
+
+        after_last_read.into_iter().chain(self.wanted_at).min()
+    }
+
+    fn want_read_at(&mut self, time: Option<Time>) {
+        self.wanted_at = self.wanted_at.into_iter().chain(time).min();
     }
 
     fn next_retry_delay(&self) -> Duration {
@@ -98,46 +138,81 @@ impl WatcherGroup {
 }
 
 pub(super) struct StartedRead {
-    pub(super) request: Bytes,
+    pub(super) request: ReadRequest,
     /// Later watchers need a later read, because they may already know of a change that this one does not see.
-    last_number: u64,
+    last_watcher: WatcherId,
+}
+
+/// An event that a watcher has taken.
+pub(super) struct TakenEvent {
+    pub(super) event: Arc<SharedEvent>,
+    /// Whether the watcher's new cursor needs a read before the key changes again.
+    pub(super) needs_read: bool,
 }
 
 #[derive(Default)]
 pub(super) struct KeyWatchers {
-    groups: BTreeMap<Bytes, WatcherGroup>,
+    watchers: BTreeMap<WatcherId, Watcher>,
+    groups: BTreeMap<ReadRequest, WatcherGroup>,
     round: u64,
-    last_number: u64,
+    last_watcher: WatcherId,
     /// That of the group that was read last.
-    last_request: Bytes,
+    last_request: Option<ReadRequest>,
 }
 
 impl KeyWatchers {
-    pub(super) fn add(&mut self, request: Bytes) -> WatcherId {
-        self.last_number += 1;
+    pub(super) fn add(&mut self, request: ReadRequest) -> WatcherId {
+        self.last_watcher.0 += 1;
+        let id = self.last_watcher;
 
         let group = self.groups.entry(request.clone()).or_default();
-        group.mailboxes.insert(self.last_number, Mailbox::default());
-        group.has_new_watcher = true;
+        group.members.insert(id);
+        group.want_read_at(Some(Time::ZERO));
 
-        WatcherId { request, number: self.last_number }
+        self.watchers.insert(id, Watcher { request, mailbox: Mailbox::default(), between_groups: None });
+        id
     }
 
-    pub(super) fn remove(&mut self, watcher: &WatcherId) {
+    pub(super) fn remove(&mut self, id: WatcherId) {
+        let Some(watcher) = self.watchers.remove(&id) else { return };
         let Some(group) = self.groups.get_mut(&watcher.request) else { return };
-        group.mailboxes.remove(&watcher.number);
+        group.members.remove(&id);
 
-        if group.mailboxes.is_empty() {
+        if group.members.is_empty() {
             self.groups.remove(&watcher.request);
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.groups.is_empty()
+        self.watchers.is_empty()
     }
 
-    pub(super) fn mailbox(&mut self, watcher: &WatcherId) -> Option<&mut Mailbox> {
-        self.groups.get_mut(&watcher.request)?.mailboxes.get_mut(&watcher.number)
+    /// Without an event, registers the waker.
+    pub(super) fn peek(&mut self, id: WatcherId, waker: &Waker) -> Option<Arc<SharedEvent>> {
+        self.watchers.get_mut(&id)?.mailbox.peek(waker)
+    }
+
+    /// Like `peek`, and removes the event.
+    pub(super) fn take(&mut self, id: WatcherId, waker: &Waker) -> Option<TakenEvent> {
+        let event = self.watchers.get_mut(&id)?.mailbox.take(waker)?;
+
+        Some(TakenEvent { event, needs_read: self.join_next_group(id) })
+    }
+
+    /// Returns whether a watcher that was between groups needs a read in this round.
+    fn join_next_group(&mut self, id: WatcherId) -> bool {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return false };
+        let Some(coverage) = watcher.between_groups.take() else { return false };
+
+        let wanted_at = if coverage.round == self.round { coverage.more_at } else { Some(Time::ZERO) };
+        let new_group =
+            || WatcherGroup { last_read: Some(LastRead::Decided { round: coverage.round }), ..WatcherGroup::default() };
+
+        let group = self.groups.entry(watcher.request.clone()).or_insert_with(new_group);
+        group.members.insert(id);
+        group.want_read_at(wanted_at);
+
+        wanted_at.is_some()
     }
 
     /// The key may have changed.
@@ -155,8 +230,8 @@ impl KeyWatchers {
         Some(earliest.since(now))
     }
 
-    fn next_due(&self, now: Time) -> Option<&Bytes> {
-        let later = self.groups.range::<Bytes, _>((Excluded(&self.last_request), Unbounded));
+    fn next_due(&self, now: Time) -> Option<&ReadRequest> {
+        let later = self.groups.range((self.last_request.as_ref().map_or(Unbounded, Excluded), Unbounded));
         let is_due = |group: &WatcherGroup| group.due_at(self.round).is_some_and(|due_at| due_at <= now);
 
         let (request, _) = later.chain(&self.groups).find(|(_, group)| is_due(group))?;
@@ -166,26 +241,58 @@ impl KeyWatchers {
     pub(super) fn start_read(&mut self, now: Time) -> Option<StartedRead> {
         let request = self.next_due(now)?.clone();
 
-        self.groups.get_mut(&request)?.has_new_watcher = false;
-        self.last_request = request.clone();
+        self.groups.get_mut(&request)?.wanted_at = None;
+        self.last_request = Some(request.clone());
 
-        let last_number = if guard::holds(Guard::WatchStartsFresh) { self.last_number } else { u64::MAX };
-        Some(StartedRead { request, last_number })
+        let last_watcher = if guard::holds(Guard::WatchStartsFresh) { self.last_watcher } else { WatcherId(u64::MAX) };
+        Some(StartedRead { request, last_watcher })
     }
 
     /// Returns the watchers to wake.
     pub(super) fn finish_read(&mut self, read: &StartedRead, event: SharedEvent, now: Time) -> Vec<Waker> {
         let Some(group) = self.groups.get_mut(&read.request) else { return Vec::new() };
+        let event = event.continued_from(read.request.cursor.as_ref());
 
         group.last_read = Some(match event.event {
             ReplyEvent::Reply(_) | ReplyEvent::Rejected(_) => LastRead::Decided { round: self.round },
             ReplyEvent::Failed(_) => LastRead::Failed { at: now, retry_delay: group.next_retry_delay() },
         });
 
+        let more_at = event.continuation.as_ref().filter(|next| next.has_more).map(|_| now + MORE_DELAY);
+        group.want_read_at(more_at);
+
+        let recipients = Vec::from_iter(group.members.range(..=read.last_watcher).copied());
         let fingerprint = event.fingerprint();
         let event = Arc::new(event);
-        let mailboxes = group.mailboxes.range_mut(..=read.last_number);
 
-        mailboxes.filter_map(|(_, mailbox)| mailbox.put(&event, fingerprint)).collect()
+        let put = |id: &WatcherId| self.watchers.get_mut(id)?.mailbox.put(&event, fingerprint);
+        let wakers = recipients.iter().filter_map(put).collect();
+
+        if let Some(next) =
+            event.continuation.as_ref().filter(|next| Some(&next.cursor) != read.request.cursor.as_ref())
+        {
+            self.change_cursor(&read.request, &recipients, &next.cursor, Coverage { round: self.round, more_at });
+        }
+
+        wakers
+    }
+
+    fn change_cursor(&mut self, request: &ReadRequest, ids: &[WatcherId], cursor: &Cursor, coverage: Coverage) {
+        let Some(group) = self.groups.get_mut(request) else { return };
+        ids.iter().for_each(|id| _ = group.members.remove(id));
+
+        if group.members.is_empty() {
+            self.groups.remove(request);
+        }
+
+        for id in ids {
+            let Some(watcher) = self.watchers.get_mut(id) else { continue };
+            watcher.request.cursor = Some(cursor.clone());
+            watcher.between_groups = Some(coverage);
+
+            if !guard::holds(Guard::CursorAfterTake) {
+                self.join_next_group(*id);
+            }
+        }
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn aligned_delay(now: Time, delay: Duration) -> Duration {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeyDigest(pub(super) u64);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct WatchedRead {
     /// With its parameter for the caller's headers, if it has any.
     pub(super) operation: String,

@@ -13,22 +13,22 @@ use super::sends::failing_keys;
 const KEY: &str = "key";
 const HOUR_MS: u64 = 3_600_000;
 
-async fn start_job(fixture: &Fixture, key: &str, name: &str, script: Value) {
+pub(super) async fn start_job(fixture: &Fixture, key: &str, name: &str, script: Value) {
     fixture.run(key, json!({"jobs": [[name, script]]})).await.unwrap();
 }
 
-async fn jobs_of(fixture: &Fixture, key: &str) -> Vec<JobReport> {
+pub(super) async fn jobs_of(fixture: &Fixture, key: &str) -> Vec<JobReport> {
     fixture.client().inspect(key).await.unwrap().jobs
 }
 
 /// The result or error of each job of the key, as `name=text`.
-async fn results_of(fixture: &Fixture, key: &str) -> Vec<String> {
+pub(super) async fn results_of(fixture: &Fixture, key: &str) -> Vec<String> {
     let results = fixture.account(key).await.results.into_iter();
 
     results.map(|(name, Ok(text) | Err(text))| format!("{name}={text}")).collect()
 }
 
-fn gaps_between_runs(fixture: &Fixture, label: &str) -> Vec<Duration> {
+pub(super) fn gaps_between_runs(fixture: &Fixture, label: &str) -> Vec<Duration> {
     fixture.handler.runs(label).windows(2).map(|pair| pair[1].at.since(pair[0].at)).collect()
 }
 
@@ -108,8 +108,10 @@ async fn a_timeout_a_panic_and_a_result_that_is_too_large_each_give_their_cause(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_does_not_wait_for_a_job_and_no_interruption_counts_as_an_attempt() {
-    let fixture = Fixture::three_nodes().await;
+async fn without_a_grace_a_drain_does_not_wait_for_a_job_and_no_interruption_counts_as_an_attempt() {
+    let fixture = Fixture::new(1);
+    fixture.start_with(&THREE, |service| service.job_grace(Duration::ZERO)).await;
+
     start_job(&fixture, KEY, "pay", json!({"label": "job", "attempts": 1, "sleep_ms": 200_000})).await;
     fixture.ring.advance(SECOND).await;
 
@@ -531,4 +533,49 @@ async fn only_reads_see_progress_and_a_watch_gets_the_latest_at_most_twenty_time
 
     let last = tokio::time::timeout(SECOND * 5, replies.next()).await.unwrap();
     assert_eq!(last, Some(ReplyEvent::Reply("-1".into())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_ends_a_running_or_waiting_job_with_an_error_and_only_that_one() {
+    let fixture = Fixture::three_nodes().await;
+    let client = fixture.client();
+
+    start_job(&fixture, KEY, "running", json!({"sleep_ms": HOUR_MS, "timeout_ms": HOUR_MS})).await;
+    start_job(&fixture, KEY, "waiting", json!({"failures": 1, "retry_after_ms": HOUR_MS})).await;
+    start_job(&fixture, KEY, "other", json!({"sleep_ms": 10_000})).await;
+    fixture.ring.advance(SECOND).await;
+
+    for name in ["running", "waiting"] {
+        assert!(client.cancel_job(KEY, name).await.unwrap());
+    }
+
+    assert!(!client.cancel_job(KEY, "unknown").await.unwrap());
+    fixture.ring.advance(SECOND).await;
+    assert_eq!(fixture.handler.running_jobs(), 1);
+
+    fixture.handler.set_fails_results(true);
+    fixture.ring.advance(SECOND * 10).await;
+    assert!(!client.cancel_job(KEY, "other").await.unwrap(), "it has finished");
+
+    fixture.handler.set_fails_results(false);
+    fixture.ring.advance(SECOND * 40).await;
+
+    let cancelled = ["running", "waiting"].map(|name| format!("{name}=an operator has cancelled the job"));
+    assert_eq!(results_of(&fixture, KEY).await, [&cancelled[0], &cancelled[1], "other=1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_runs_a_waiting_job_now_and_it_keeps_its_failures() {
+    let fixture = Fixture::three_nodes().await;
+    let script = json!({"label": "job", "failures": 1, "retry_after_ms": HOUR_MS, "sleep_ms": 2000});
+
+    start_job(&fixture, KEY, "pay", script).await;
+    fixture.ring.advance(SECOND).await;
+    assert!(!fixture.client().retry_job(KEY, "pay").await.unwrap(), "it is running");
+
+    fixture.ring.advance(SECOND * 5).await;
+    assert!(fixture.client().retry_job(KEY, "pay").await.unwrap());
+
+    fixture.ring.advance(SECOND * 3).await;
+    assert_eq!(results_of(&fixture, KEY).await, ["pay=2"]);
 }

@@ -1,10 +1,13 @@
 //! The stateful service on in-memory rings. `fixture` has a handler that does whatever its request says.
 
 mod alerts;
+mod cursors;
 mod fixture;
 mod full_disk;
 mod inspection;
 mod isolation;
+mod job_crashes;
+mod job_grace;
 mod jobs;
 mod limits;
 mod messages;

@@ -1,8 +1,10 @@
 //! Callers that start, replace and cancel jobs, and keys that cannot take results for a while.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
+use nats_ring::state::StateClient;
 use nats_ring::{BoxError, Ring};
 
 use super::WorkshopRing;
@@ -26,6 +28,7 @@ fn draw_order(ring: &WorkshopRing) -> Order {
         fails_by_timeout: rng.hits(0.2),
         result_bytes: if rng.hits(0.1) { 6000 } else { 0 },
         follow_ups: ring.choose(&[0, 0, 2]).unwrap(),
+        kills: 0,
     }
 }
 
@@ -48,6 +51,22 @@ pub(super) async fn run_caller(ring: &WorkshopRing) -> Infallible {
 
         ring.through_any_node(async |node| node.call(key, "order", body).timeout(LEASE / 2).await).await;
         ring.wait_up_to(THINK_TIME_MAX).await;
+    }
+}
+
+/// Cancels and retries jobs, whatever their stage.
+pub(super) async fn run_operator(ring: &WorkshopRing) -> Infallible {
+    loop {
+        ring.wait_up_to(LEASE).await;
+        let key = ring.choose(&KEYS).unwrap();
+        let name = ring.choose(&NAMES).unwrap();
+
+        let command = async |node: &Ring| {
+            let client = StateClient::new(Arc::new(node.clone()));
+            if ring.rng.hits(0.5) { client.cancel_job(key, name).await } else { client.retry_job(key, name).await }
+        };
+
+        ring.through_any_node(command).await;
     }
 }
 

@@ -1,8 +1,10 @@
 //! Simulates jobs. In each seed, a `workshop` runs under `load` through faults, and is exported during the last of
-//! them. A ring with other partitions then imports one of those exports, also through a fault.
+//! them. A ring with other partitions then imports one of those exports, also through a fault, and then has its
+//! `interruptions`.
 //!
 //! `SIM_JOB_SEEDS=a..b` selects the seeds.
 
+mod interruptions;
 mod load;
 mod workshop;
 
@@ -15,6 +17,7 @@ use nats_ring::testing::TestRing;
 use nats_ring::types::guard::Guard;
 use nats_ring::{BoxError, Ring};
 
+use interruptions::{BACKS_OFF, RUNS_ONCE};
 use workshop::{NONE_AFTER_CANCEL, ONE_RESULT, OWN_RESULT, OrderBooks, TURN_SURVIVES, Workshop};
 
 use crate::seeds;
@@ -30,15 +33,19 @@ const RESTORED_QUOTA_BYTES: u64 = 4 * 1024 * 1024;
 const JOBS_MIN: usize = 5;
 /// Its first faults are power failures, which leave the callers only two seconds.
 const SEED_WITH_FEW_JOBS: u64 = 640_529;
+/// In so few seeds, a job keeps killing its node until it has failed. A prime, so that they have any storage.
+const ENDLESS_KILLS_ONE_IN: u64 = 13;
 
 const ALL_END: &str = "all jobs end";
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
-const CAUGHT: [(Guard, u64, &str); 4] = [
-    (Guard::JobAfterSync, 1, TURN_SURVIVES),
+const CAUGHT: [(Guard, u64, &str); 6] = [
+    (Guard::JobAfterSync, 4, TURN_SURVIVES),
     (Guard::OutcomeOfCurrentAttempt, 0, OWN_RESULT),
     (Guard::ResultEndsJob, 0, ONE_RESULT),
-    (Guard::CancelDropsResult, 11, NONE_AFTER_CANCEL),
+    (Guard::CancelDropsResult, 12, NONE_AFTER_CANCEL),
+    (Guard::JobGrace, 0, RUNS_ONCE),
+    (Guard::CrashNoteFirst, 0, BACKS_OFF),
 ];
 
 type WorkshopRing = WorkerRing<Workshop>;
@@ -60,7 +67,7 @@ async fn start_ring(seed: u64, number: u32, quota_bytes: u64) -> Result<Workshop
     Ok(ring)
 }
 
-/// Also returns the work that a key still has.
+/// Also returns the work that a key still has. Like an operator, it ends the delays that crashes of nodes have caused.
 async fn read_books(node: &Ring) -> Result<(OrderBooks, Option<String>), BoxError> {
     let client = StateClient::new(Arc::new(node.clone()));
     let mut states = Vec::new();
@@ -70,6 +77,11 @@ async fn read_books(node: &Ring) -> Result<(OrderBooks, Option<String>), BoxErro
         let KeyReport { held, jobs, waiting, .. } = client.inspect(key).await?;
         if !jobs.is_empty() || !waiting.is_empty() {
             unfinished = Some(format!("{key}: {jobs:?} {waiting:?}"));
+        }
+
+        for job in jobs.iter().filter(|job| job.last_error.as_ref().is_some_and(|cause| cause.contains("node failed")))
+        {
+            client.retry_job(key, &job.name).await?;
         }
 
         states.extend(held.and_then(|held| held.state).map(|state| (key, state)));
@@ -111,6 +123,7 @@ async fn load_through_faults(ring: &WorkshopRing) -> Result<Vec<SimulatedBackup>
         backups = export_through_faults(ring) => backups,
         never = load::run_caller(ring) => match never {},
         never = load::run_caller(ring) => match never {},
+        never = load::run_operator(ring) => match never {},
         never = load::make_trouble(ring) => match never {},
     }
 }
@@ -150,7 +163,10 @@ async fn restore(seed: u64, backup: &SimulatedBackup) -> Verdict {
     let exported = OrderBooks::of(backup.states()).orders();
     let restored = check_at_rest(&ring).await?.orders();
 
-    ensure(restored >= exported, "an import loses no state", || format!("{restored} of {exported} jobs"))
+    ensure(restored >= exported, "an import loses no state", || format!("{restored} of {exported} jobs"))?;
+
+    interruptions::deploy(&ring).await?;
+    interruptions::kill_nodes(&ring, seed % ENDLESS_KILLS_ONE_IN == 5).await
 }
 
 fn run_seed(seed: u64) -> Verdict {

@@ -12,6 +12,7 @@ use nats_ring::testing::TestRing;
 use nats_ring::types::{Factor, RequestId};
 use nats_ring::{Bytes, Request, Ring, ServiceError, async_trait, json};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use crate::workers::faults::Fault;
 use crate::workers::{Storage, Verdict, Workload, ensure};
@@ -29,7 +30,7 @@ pub(super) const OPERATIONS: [(&str, usize); 2] = [("narrow", 2), ("wide", 16)];
 const SHORT_TIMEOUT: Duration = Duration::from_millis(4500);
 const NUMBERS_PER_RING: u32 = 100_000;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Order {
     /// The turn that starts the job sets it.
     pub(super) number: u32,
@@ -42,6 +43,8 @@ pub(super) struct Order {
     pub(super) result_bytes: usize,
     /// How often the turn of the result starts the job again.
     pub(super) follow_ups: u32,
+    /// How many runs kill their node.
+    pub(super) kills: usize,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,6 +85,10 @@ struct Records {
     failing_key: Option<&'static str>,
     /// For each job that has run, its key, the IDs of its attempts, and whether any was beyond its limit.
     runs: BTreeMap<u32, (String, BTreeSet<RequestId>, bool)>,
+    /// The job's number for each run since the last `take_starts`.
+    starts: Vec<u32>,
+    /// The node that a job is killing.
+    victim: Option<String>,
 }
 
 #[derive(Clone)]
@@ -90,13 +97,52 @@ pub(super) struct Workshop {
     /// Otherwise all partitions share their logs, and a power failure takes them back to the same moment.
     has_one_replica: bool,
     records: Arc<Mutex<Records>>,
+    has_victim: Arc<Notify>,
+    /// The node of this clone.
+    node: String,
 }
 
 impl Workshop {
     pub(super) fn new(ring_number: u32, quota_bytes: u64, has_one_replica: bool) -> Self {
         let records = Records { last_number: ring_number * NUMBERS_PER_RING, ..Records::default() };
 
-        Self { quota_bytes, has_one_replica, records: Arc::new(Mutex::new(records)) }
+        Self {
+            quota_bytes,
+            has_one_replica,
+            records: Arc::new(Mutex::new(records)),
+            has_victim: Arc::default(),
+            node: String::new(),
+        }
+    }
+
+    pub(super) fn take_starts(&self) -> Vec<u32> {
+        std::mem::take(&mut self.records.lock().unwrap().starts)
+    }
+
+    /// Waits until a job kills its node, and returns that node.
+    pub(super) async fn next_victim(&self) -> String {
+        self.has_victim.notified().await;
+        self.records.lock().unwrap().victim.take().unwrap()
+    }
+
+    /// Returns whether the run kills its node.
+    fn record_start(&self, job: &JobAttempt, order: &Order) -> bool {
+        let mut records = self.records.lock().unwrap();
+        let (key, ids, has_exceeded) = records.runs.entry(order.number).or_default();
+
+        job.key().clone_into(key);
+        ids.insert(job.id());
+        *has_exceeded |= job.attempt() > order.attempts;
+
+        records.starts.push(order.number);
+        let is_lethal = records.starts.iter().filter(|number| **number == order.number).count() <= order.kills;
+
+        if is_lethal {
+            records.victim = Some(self.node.clone());
+            self.has_victim.notify_one();
+        }
+
+        is_lethal
     }
 
     pub(super) fn set_failing_key(&self, key: Option<&'static str>) {
@@ -168,13 +214,8 @@ impl StateHandler for Workshop {
     async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError> {
         let order: Order = job.json()?;
 
-        {
-            let mut records = self.records.lock().unwrap();
-            let (key, ids, has_exceeded) = records.runs.entry(order.number).or_default();
-
-            job.key().clone_into(key);
-            ids.insert(job.id());
-            *has_exceeded |= job.attempt() > order.attempts;
+        if self.record_start(&job, &order) {
+            std::future::pending::<()>().await;
         }
 
         job.set_progress(&order.number)?;
@@ -199,6 +240,8 @@ impl StateHandler for Workshop {
         let outcome = result.json::<(u32, String)>()?.map(|(number, _)| number);
         let is_own = match outcome {
             Ok(number) => number == order.number && order.failures < order.attempts,
+            Err("an operator has cancelled the job") => true,
+            Err(cause) if cause.contains("its node failed") => order.kills == usize::MAX,
             Err(_) => order.failures >= order.attempts || order.fails_by_timeout,
         };
 
@@ -222,7 +265,8 @@ impl StateHandler for Workshop {
 
 impl Workload for Workshop {
     async fn start_node(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring {
-        let service = Stateful::new(self.clone()).operations(["order"]).jobs(OPERATIONS).quota(self.quota_bytes);
+        let workshop = Self { node: name.to_owned(), ..self.clone() };
+        let service = Stateful::new(workshop).operations(["order"]).jobs(OPERATIONS).quota(self.quota_bytes);
 
         service.sync(storage == Storage::SyncedLog).start_in(ring, name).await.unwrap()
     }

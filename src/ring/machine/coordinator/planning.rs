@@ -213,6 +213,7 @@ pub(crate) fn set_degraded(state: &mut MachineState, mut degraded: BTreeSet<Node
 pub(crate) fn set_unable_to_serve(state: &mut MachineState, nodes: BTreeSet<NodeName>) {
     if state.coordination.unable_to_serve != nodes {
         state.coordination.unable_to_serve = nodes;
+        state.slots.touch_all();
         state.coordination.invalidate_plan();
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
 use super::successor::{self, Successor};
-use super::{eligibility, exclusion, probation, refill, release, replica_set};
+use super::{eligibility, exclusion, grace, probation, refill, release, replica_set};
 use crate::coord::{MemberState, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::failure::{FailureKind, StepFailure};
@@ -20,43 +20,26 @@ use crate::service::Release;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
+/// A handoff that nothing delays but this node's own limits.
+struct DueHandoff {
+    to: Option<NodeId>,
+    /// The target must take the partition even if it has no room.
+    is_forced: bool,
+}
+
 /// Starts a handoff if the plan assigns the partition to another node.
 pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision) {
     shorten_backoff_for_drain(state, partition);
 
-    if !state.plan_is_current() || !state.may_act() || state.now < state.slot(partition).move_retry_at {
+    if !state.may_act() {
         return;
     }
 
-    if is_held_in_place(state, partition, revision) {
-        return;
-    }
-
-    let row_is_empty = state.view.planned_owner(partition).is_none();
-    let to = match state.view.planned_owner_id(partition) {
-        Some(target) if state.is_me(&target) => return,
-        Some(target) if state.view.is_live_target(&target) => Some(target),
-        // Release a partition without a successor only when draining and no remaining member could take it.
-        None if row_is_empty && state.is_draining() && !has_remaining_candidate(state) && !awaits_successor(state) => {
-            None
-        }
-        _ => return,
+    let Some(DueHandoff { to, is_forced }) = find_due(state, partition, revision) else {
+        return grace::cancel(state, partition, epoch);
     };
 
-    let successor = successor::choose(state, partition);
-    let is_forced = successor == Successor::Forced;
-    let to = match successor {
-        Successor::Planned | Successor::Forced => to,
-        Successor::Substitute(substitute) => Some(substitute),
-        Successor::NoneUntil(retry_at) => return reconsider_at(state, partition, retry_at),
-    };
-
-    // With replication, the target must first join the in-sync set.
-    if state.is_replicating() && to.as_ref().is_some_and(|target| !replica_set::is_member(state, partition, target)) {
-        return;
-    }
-
-    if to.as_ref().is_some_and(|target| probation::awaits_turn(state, partition, target)) {
+    if to.is_some() && grace::delays_handoff(state, partition, epoch) {
         return;
     }
 
@@ -86,6 +69,50 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         }
         None => begin_parking(state, partition, handoff),
     }
+}
+
+/// `None` if the partition stays here for now.
+fn find_due(state: &mut MachineState, partition: PartitionId, revision: Revision) -> Option<DueHandoff> {
+    if !state.plan_is_current() || state.now < state.slot(partition).move_retry_at {
+        return None;
+    }
+
+    if is_held_in_place(state, partition, revision) {
+        return None;
+    }
+
+    let row_is_empty = state.view.planned_owner(partition).is_none();
+    let to = match state.view.planned_owner_id(partition) {
+        Some(target) if state.is_me(&target) => return None,
+        Some(target) if state.view.is_live_target(&target) => Some(target),
+        // Release a partition without a successor only when draining and no remaining member could take it.
+        None if row_is_empty && state.is_draining() && !has_remaining_candidate(state) && !awaits_successor(state) => {
+            None
+        }
+        _ => return None,
+    };
+
+    let successor = successor::choose(state, partition);
+    let is_forced = successor == Successor::Forced;
+    let to = match successor {
+        Successor::Planned | Successor::Forced => to,
+        Successor::Substitute(substitute) => Some(substitute),
+        Successor::NoneUntil(retry_at) => {
+            reconsider_at(state, partition, retry_at);
+            return None;
+        }
+    };
+
+    // With replication, the target must first join the in-sync set.
+    if state.is_replicating() && to.as_ref().is_some_and(|target| !replica_set::is_member(state, partition, target)) {
+        return None;
+    }
+
+    if to.as_ref().is_some_and(|target| probation::awaits_turn(state, partition, target)) {
+        return None;
+    }
+
+    Some(DueHandoff { to, is_forced })
 }
 
 /// Wakes the partition, without delaying a handoff that becomes possible sooner.

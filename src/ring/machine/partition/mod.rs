@@ -21,6 +21,7 @@
 //! - `recovery`: collecting the survivors' state after a takeover.
 //! - `claim`: writing a claim and settling its outcome.
 //! - `takeover`: deciding whether to claim an unowned partition.
+//! - `grace`: waiting for a partition's running jobs before its handoff.
 //! - `handoff`: transferring a partition to another node.
 //! - `followers`: reports about followers' progress.
 //! - `start`: beginning to serve once `on_own` has succeeded.
@@ -31,6 +32,7 @@ mod completeness;
 pub(super) mod eligibility;
 mod exclusion;
 pub(super) mod followers;
+pub(super) mod grace;
 pub(super) mod handoff;
 pub(super) mod hooks;
 mod keeper;
@@ -113,9 +115,12 @@ fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoc
         }
 
         // An unresponsive member would stall the handoff.
-        if !replica_set::has_unfit_member(state, partition) {
+        if replica_set::has_unfit_member(state, partition) {
+            grace::cancel(state, partition, epoch);
+        } else {
             handoff::begin_if_planned(state, partition, epoch, revision);
         }
+
         let serving = matches!(state.slot(partition).phase, PartitionPhase::Serving { .. });
         // Start only with enough lease time left to learn the outcome, because until then every write must reach
         // both sets.

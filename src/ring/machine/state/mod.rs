@@ -26,7 +26,7 @@ use crate::types::{Incarnation, NodeId, NodeName, PartitionId, Time};
 
 pub(super) use coordination::{Absence, Coordination, CrashHistory, PlanInputs, PlanWrite};
 pub(super) use pacing::{Admission, Pacing};
-pub(super) use partition::{Claiming, Handoff, HandoffStep, PartitionPhase, PartitionSlot, RunningHook};
+pub(super) use partition::{Claiming, Grace, Handoff, HandoffStep, PartitionPhase, PartitionSlot, RunningHook};
 pub(super) use refills::Refills;
 pub(super) use replica_set::{ClaimChange, FollowerSilence, Learner, ReplicaSetState};
 pub(super) use restore::RestoreState;
@@ -52,8 +52,10 @@ pub(super) struct MachineState {
     pub(super) suspended_at: Option<Time>,
     pub(super) disconnected_at: Option<Time>,
     pub(super) drain_requested_at: Option<Time>,
-    /// When the drain last made progress.
+    /// When the drain last made progress, or when the last grace that it waits for ends.
     pub(super) drain_progress_at: Time,
+    /// How long a planned handoff waits for running jobs.
+    pub(super) job_grace: Duration,
     pub(super) leaves_permanently: bool,
     /// The nodes for whose return a drain waits if it has no other successor.
     pub(super) awaited_successors: Vec<NodeName>,
@@ -110,6 +112,7 @@ impl MachineState {
             disconnected_at: None,
             drain_requested_at: None,
             drain_progress_at: Time::ZERO,
+            job_grace: Duration::ZERO,
             leaves_permanently: false,
             awaited_successors: Vec::new(),
             failure_reason: None,

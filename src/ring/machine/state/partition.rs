@@ -115,6 +115,15 @@ pub(crate) enum HandoffStep {
     Offering,
 }
 
+/// The wait for a partition's running jobs before its handoff.
+#[derive(Debug, Clone, Copy, Hash)]
+pub(crate) struct Grace {
+    pub(crate) op: OpId,
+    /// The grace ends with this epoch's ownership.
+    pub(crate) epoch: Epoch,
+    pub(crate) until: Time,
+}
+
 /// Everything that this node tracks for one partition.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct PartitionSlot {
@@ -122,6 +131,10 @@ pub(crate) struct PartitionSlot {
     /// Earliest start of the next handoff.
     pub(crate) move_retry_at: Time,
     pub(crate) move_failures: u32,
+    /// No job starts while this is set, even after its time has passed.
+    pub(crate) grace: Option<Grace>,
+    /// How many graces have begun during the drain.
+    pub(crate) drain_graces: u32,
     /// When to check again whether a handoff may start, if its target is on probation or has no room.
     pub(crate) next_turn_at: Option<Time>,
     /// A claim at this revision was rejected. Retry only at a later revision or after this time.
@@ -171,7 +184,7 @@ impl PartitionSlot {
         };
 
         let rejected = self.rejected_at.map(|(_, until)| until);
-        [hook, phase, rejected, self.next_turn_at]
+        [hook, phase, rejected, self.next_turn_at, self.grace.map(|grace| grace.until)]
             .into_iter()
             .flatten()
             .chain(self.replication.wakes())

@@ -21,7 +21,7 @@ pub(super) fn ring_of_two(owner: &str, planned: &str) -> Vec<(Key, Record)> {
 }
 
 /// `n1` owns partition 0 at epoch 4, as planned by `n2`.
-fn owning() -> Harness {
+pub(super) fn owning() -> Harness {
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
     harness.offer(0, 3, 3, id("n2", 1));
     harness.ack("own.0");

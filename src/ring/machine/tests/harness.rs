@@ -358,6 +358,8 @@ impl Harness {
                 return None;
             }
             Action::Route { .. } | Action::Vacancy { .. } => return None,
+            Action::BeginGrace { partition, epoch, .. } => format!("grace {partition} e{epoch}"),
+            Action::CancelGrace { partition } => format!("cancel grace {partition}"),
             Action::WatchLeases(WatchScope::AllLeases) => "watch all leases".to_owned(),
             Action::WatchLeases(WatchScope::Leases(names)) => format!("watch leases {names:?}"),
             Action::WatchLeases(WatchScope::Ring | WatchScope::Routes) => "watch ring".to_owned(),

@@ -9,7 +9,7 @@ use proptest::test_runner::RngSeed;
 use crate::service::{Form, Request, ServiceError};
 use crate::state::data::ids::TimerIdentity;
 use crate::state::data::imported::ImportStatus;
-use crate::state::data::job::{JobRow, JobStatus};
+use crate::state::data::job::{CrashNote, JobRow, JobStatus};
 use crate::state::data::partition::PartitionState;
 use crate::state::data::replies::{CallIdentity, request_id};
 use crate::state::data::rows::{self, MarkRow, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
@@ -106,6 +106,10 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ("job-result", job_status(JobStatus { outcome: Some(Ok("42".into())), ..JobStatus::default() })),
         ("job-error", job_status(JobStatus { outcome: Some(Err("no".to_owned())), ..JobStatus::default() })),
         ("job-removed", vec![Row::Job(JobRow::Removed { key: key(), name: "n".into() })]),
+        (
+            "job-crash-note",
+            vec![Row::Job(JobRow::crash_note(&super::job(), CrashNote { crashes: 2, is_running: true }))],
+        ),
     ]
 }
 

@@ -182,6 +182,8 @@ impl State {
             }
             Action::LetGo { .. } => self.post(index, self.now, InboxItem::LetGone),
             Action::Vacancy { .. }
+            | Action::BeginGrace { .. }
+            | Action::CancelGrace { .. }
             | Action::Route { .. }
             | Action::Unsubscribe { .. }
             | Action::AnswerOffer { .. }

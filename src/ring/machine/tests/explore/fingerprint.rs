@@ -144,6 +144,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         drain_requested_at,
         // No drain times out in the model.
         drain_progress_at: _,
+        // The model has no jobs.
+        job_grace: _,
         leaves_permanently,
         awaited_successors,
         failure_reason,

@@ -137,6 +137,7 @@ impl World {
             Action::Recover { partition, epoch, survivors, .. } => self.recover(process, partition, epoch, &survivors),
             Action::Copy { partition, epoch, wanted } => self.set_replica_wanted(process, partition, epoch, wanted)?,
             Action::Route { .. } | Action::Unsubscribe { .. } | Action::Vacancy { .. } => {}
+            Action::BeginGrace { .. } | Action::CancelGrace { .. } => {}
             Action::Emit(_) | Action::Finish(_) => {}
         }
 

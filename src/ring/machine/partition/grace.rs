@@ -1,0 +1,62 @@
+//! The *grace* before a planned handoff: the partition starts no jobs, and moves once its running ones have ended.
+//!
+//! The partition is served meanwhile, and takes no handoff slot, so all partitions of a node can wait at once.
+
+use crate::ring::io::{Action, OpId};
+use crate::ring::machine::state::{Grace, MachineState};
+use crate::types::guard::{self, Guard};
+use crate::types::{Epoch, PartitionId};
+
+/// A handoff that keeps failing must not extend a drain for ever.
+const COUNTED_GRACES_MAX: u32 = 3;
+
+/// Whether the handoff of a partition that is due to move must wait. Begins its grace if necessary.
+pub(super) fn delays_handoff(state: &mut MachineState, partition: PartitionId, epoch: Epoch) -> bool {
+    if state.job_grace.is_zero() || !can_finish_jobs(state) || !guard::holds(Guard::JobGrace) {
+        return false;
+    }
+
+    let grace = current(state, partition, epoch).unwrap_or_else(|| begin(state, partition, epoch));
+    state.now < grace.until
+}
+
+fn can_finish_jobs(state: &MachineState) -> bool {
+    let node = &state.identity.node;
+
+    !state.coordination.unable_to_serve.contains(node) && !state.coordination.failing_logs.contains(node)
+}
+
+fn current(state: &MachineState, partition: PartitionId, epoch: Epoch) -> Option<Grace> {
+    state.slot(partition).grace.filter(|grace| grace.epoch == epoch)
+}
+
+fn begin(state: &mut MachineState, partition: PartitionId, epoch: Epoch) -> Grace {
+    let grace = Grace { op: state.next_op(), epoch, until: state.now + state.job_grace };
+    let is_draining = state.is_draining();
+
+    let slot = &mut state.slots[partition.index()];
+    slot.grace = Some(grace);
+    slot.drain_graces = slot.drain_graces.saturating_add(is_draining.into());
+
+    if slot.drain_graces <= COUNTED_GRACES_MAX {
+        state.drain_progress_at = state.drain_progress_at.max(grace.until);
+    }
+
+    state.actions.push(Action::BeginGrace { op: grace.op, partition, epoch });
+    grace
+}
+
+/// Lets a partition that is not due to move start jobs again.
+pub(super) fn cancel(state: &mut MachineState, partition: PartitionId, epoch: Epoch) {
+    if current(state, partition, epoch).is_some() {
+        state.slots[partition.index()].grace = None;
+        state.actions.push(Action::CancelGrace { partition });
+    }
+}
+
+/// Ends the wait early.
+pub(crate) fn jobs_ended(state: &mut MachineState, op: OpId, partition: PartitionId) {
+    if let Some(grace) = state.slots[partition.index()].grace.as_mut().filter(|grace| grace.op == op) {
+        grace.until = state.now;
+    }
+}

@@ -176,7 +176,7 @@ bench-workers: install clients ### benchmark stream consumers and the sidecar; O
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
-bench-state: install ### benchmark stateful workers; ONLY='restate sidecars library scale sends isolation jobs watches memory disk starts release' WRITE=1 ROUNDS=5 BASELINE=<another target/release>
+bench-state: install ### benchmark stateful workers; ONLY='restate sidecars library scale sends isolation jobs watches cursors memory disk starts release' WRITE=1 ROUNDS=5 BASELINE=<another target/release>
 	$(BUILD_BASELINES)
 	scripts/restate.sh
 	$(WITHOUT_NETWORK) python3 -B benches/table/state_rates.py $(ONLY)

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from statistics import median, quantiles
@@ -32,6 +32,10 @@ STRAY_CALLS_PER_SECOND = 50
 PARKED_JOBS = 10_000
 STREAMING_JOBS = 100
 REPORTS_PER_JOB = 50
+CHAT_WATCHERS = 1000
+CHAT_MESSAGES = 80
+CHAT_MESSAGE_BYTES = 500
+CHAT_INTERVAL_SECONDS = 0.5
 TURN = '{"key":"key-%d","id":"0123456789abcdef0123456789abcdef","timer":null,"body":{"key":"key-1","by":1},"state":7}'
 
 
@@ -366,6 +370,45 @@ def watches() -> None:
             report("One of three nodes with 10,000 idle watches of different keys", usage)
 
 
+def cursors() -> None:
+    """The watchers are spread over all nodes. The time includes a periodic read."""
+    with Ground() as ground, ExitStack() as stack:
+        ports = start_sidecars(ground, "chat", str(HERE / "chat.js"), "--state")
+        nodes = [port for port, _ in ports.values()]
+
+        def total_reads() -> int:
+            urls = [f"http://127.0.0.1:{worker_port}/totals" for _, worker_port in ports.values()]
+            return sum(json.load(urlopen(url, timeout=10))["reads"] for url in urls)
+
+        rooms = [["room"] * len(range(index, CHAT_WATCHERS, len(nodes))) for index in range(len(nodes))]
+        received = [
+            stack.enter_context(watching(port, keys, "messages?cursor=null&"))
+            for port, keys in zip(nodes, rooms, strict=True)
+        ]
+
+        reads_before = total_reads()
+        message = json.dumps({"key": "room", "text": "~" * CHAT_MESSAGE_BYTES}).encode()
+
+        for _ in range(CHAT_MESSAGES):
+            urlopen(f"http://127.0.0.1:{nodes[0]}/v1/call/say", message, timeout=10).close()
+            time.sleep(CHAT_INTERVAL_SECONDS)
+
+        def chunks() -> list[bytes]:
+            return [chunk for node_chunks in received for _, chunk in node_chunks]
+
+        text_bytes = CHAT_WATCHERS * CHAT_MESSAGES * CHAT_MESSAGE_BYTES
+        wait_for("each message has arrived once", lambda: sum(chunk.count(b"~") for chunk in chunks()) == text_bytes)
+
+        report(
+            "Bytes that each of 1,000 watchers with a cursor receives, per byte of new messages of 500 bytes",
+            f"{sum(map(len, chunks())) / text_bytes:.2f}",
+        )
+        report(
+            "Reads for those watchers, per message and watching node, at two messages a second",
+            f"{(total_reads() - reads_before) / CHAT_MESSAGES / len(nodes):.2f}",
+        )
+
+
 def sends() -> None:
     """The transfers through a stream use the program in BASELINE, if that is set."""
     with Ground() as ground:
@@ -515,7 +558,7 @@ def release() -> None:
 
 PARTS = {
     part.__name__: part
-    for part in (restate, sidecars, library, scale, sends, isolation, jobs, watches, memory, disk, starts)
+    for part in (restate, sidecars, library, scale, sends, isolation, jobs, watches, cursors, memory, disk, starts)
 }
 if BASELINE:
     PARTS["release"] = release

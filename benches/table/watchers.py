@@ -9,6 +9,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from threading import Event, Thread
 
+# A watch's operation, and its query up to the key.
+BALANCE = "balance?"
+
 
 def connect(port: int) -> socket.socket:
     return socket.create_connection(("127.0.0.1", port), timeout=10)
@@ -34,17 +37,17 @@ def read_event(connection: socket.socket) -> None:
         received += chunk
 
 
-def open_watch(port: int, key: str) -> socket.socket:
+def open_watch(port: int, key: str, read: str = BALANCE) -> socket.socket:
     """Returns after the first event."""
     connection = connect(port)
-    connection.sendall(f"GET /v1/watch/balance?key={key} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    connection.sendall(f"GET /v1/watch/{read}key={key} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
     read_event(connection)
 
     return connection
 
 
 @contextmanager
-def watching(port: int, keys: Iterable[str]) -> Iterator[list[tuple[float, bytes]]]:
+def watching(port: int, keys: Iterable[str], read: str = BALANCE) -> Iterator[list[tuple[float, bytes]]]:
     """Keeps a watch of each key open, and collects what they receive and when. Fails if one ends or has an error."""
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -55,7 +58,7 @@ def watching(port: int, keys: Iterable[str]) -> Iterator[list[tuple[float, bytes
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
         for key in keys:
-            connection = stack.enter_context(open_watch(port, key))
+            connection = stack.enter_context(open_watch(port, key, read))
             connection.setblocking(False)
             selector.register(connection, selectors.EVENT_READ, connection)
 

@@ -103,6 +103,9 @@ components:
           type: [object, "null"]
           additionalProperties: { type: integer }
           description: The operations of jobs, each with the number that this worker runs at once
+        results:
+          type: [string, "null"]
+          description: Set this to "required", so that a job succeeds only if its response has a result
         batch: { type: [integer, "null"], description: The largest batch of messages that the worker takes }
         nulls:
           type: string

@@ -8,6 +8,7 @@ nats-ring dev --state --site public -- --pass-status -- sh -c 'exec python3 -m u
 
 import json
 import os
+import secrets
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -21,10 +22,15 @@ from scripted_model import scripted_model
 Json = dict[str, Any]
 
 # These limits keep a conversation's state, and a progress, within their sizes.
-EXCHANGES_PER_PAGE = 5
+PAGE_EXCHANGES = 5
+PAGE_BYTES = 80_000
 QUESTION_MAX_CHARS = 2000
-ANSWER_MAX_CHARS = 8000
+ANSWER_MAX_BYTES = 60_000
 TOOL_MESSAGES_MAX = 8
+
+# Any other error of the model, such as an exceeded context, would only happen again.
+RETRIED_STATUSES = {408, 409, 429, *range(500, 600)}
+NOTES = {"length": "The answer was too long, and is cut off", "content_filter": "The model has withheld its answer"}
 
 NUMBER = {"type": "number"}
 MULTIPLY: ChatCompletionToolParam = {
@@ -52,6 +58,8 @@ class Exchange(BaseModel):
     tool_messages: list[Json] = []
     answer: str | None = None
     note: str | None = None
+    # Set with the answer. A page's cursor is the last one that it has.
+    id: str | None = None
 
 
 class Conversation(BaseModel):
@@ -79,7 +87,11 @@ class AskTurn(Turn):
 
 
 class StopTurn(Turn):
-    body: str | None = None
+    body: str | None = Field(None, max_length=ANSWER_MAX_BYTES)
+
+
+class ViewTurn(Turn):
+    body: Json | None = None
 
 
 class ResultTurn(Turn):
@@ -90,8 +102,16 @@ class ResultTurn(Turn):
 
 @app.get("/health")
 async def health() -> Json:
-    jobs = {"model": 50, "tools": 50}
-    return {"operations": ["ask", "stop"], "reads": ["view"], "internal": ["archive"], "jobs": jobs, "nulls": "ignore"}
+    operations = {"operations": ["ask", "stop"], "reads": ["view"], "internal": ["archive"]}
+    return {**operations, "jobs": {"model": 50, "tools": 50}, "nulls": "ignore", "results": "required"}
+
+
+def size_of(value: Any) -> int:
+    return len(json.dumps(value, ensure_ascii=False, default=BaseModel.model_dump).encode(errors="replace"))
+
+
+def fills_pages(exchanges: list[Exchange], pages: int) -> bool:
+    return len(exchanges) > pages * PAGE_EXCHANGES or size_of(exchanges) > pages * PAGE_BYTES
 
 
 @app.post("/call/ask")
@@ -100,15 +120,17 @@ async def ask(turn: AskTurn) -> Json:
         raise HTTPException(409, "Wait for the answer, or stop it." if turn.jobs else "A name cannot contain '/'.")
 
     conversation = turn.conversation()
+    conversation.exchanges.append(Exchange(question=turn.body.text))
     sends = []
 
-    if len(conversation.exchanges) == 2 * EXCHANGES_PER_PAGE:
-        page = Conversation(exchanges=conversation.exchanges[:EXCHANGES_PER_PAGE])
-        del conversation.exchanges[:EXCHANGES_PER_PAGE]
+    if fills_pages(conversation.exchanges, 2):
+        page = Conversation(exchanges=[])
+        while fills_pages(conversation.exchanges, 1):
+            page.exchanges.append(conversation.exchanges.pop(0))
+
         conversation.pages += 1
         sends.append({"key": f"{turn.key}/{conversation.pages}", "operation": "archive", "body": page})
 
-    conversation.exchanges.append(Exchange(question=turn.body.text))
     return {"state": conversation, "jobs": model_job(conversation), "send": sends}
 
 
@@ -127,9 +149,25 @@ async def stop(turn: StopTurn) -> Json:
 
 
 @app.post("/call/view")
-async def view(turn: Turn) -> Json:
-    partial_answer = turn.jobs.get("answer", {}).get("progress", "")
-    return {"reply": {**turn.conversation().model_dump(), "partial_answer": partial_answer}}
+async def view(turn: ViewTurn) -> Json:
+    """Replies with the exchanges that have finished since the cursor, or with a snapshot if that is unknown."""
+    conversation = turn.conversation()
+    finished = [exchange for exchange in conversation.exchanges if exchange.answer is not None]
+    ids = [exchange.id for exchange in finished]
+
+    cursor = (turn.body or {}).get("cursor")
+    start = ids.index(cursor) + 1 if cursor and cursor in ids else 0
+
+    reply = {
+        "snapshot": start == 0,
+        "finished": finished[start:],
+        "pages": conversation.pages,
+        "current": next(iter(conversation.exchanges[len(finished) :]), None),
+        "partial_answer": turn.jobs.get("answer", {}).get("progress", ""),
+        "cursor": ids[-1] if ids else None,
+    }
+
+    return {"reply": reply}
 
 
 @app.post("/result")
@@ -137,18 +175,19 @@ async def on_result(turn: ResultTurn) -> Json:
     conversation = turn.conversation()
     exchange = conversation.exchanges[-1]
 
-    if turn.error:
-        return finish(conversation, "", turn.error)
+    if turn.result is None:
+        return finish(conversation, "", turn.error or "The model has not answered")
 
     if turn.operation == "tools":
         exchange.tool_messages += turn.result
         return {"state": conversation, "jobs": model_job(conversation)}
 
+    note = turn.result.pop("note", None)
     calls = turn.result["tool_calls"]
-    if not calls:
-        return finish(conversation, turn.result["content"], None)
+    if note or not calls:
+        return finish(conversation, turn.result["content"], note)
 
-    if len(exchange.tool_messages) + len(calls) >= TOOL_MESSAGES_MAX:
+    if len(exchange.tool_messages) + len(calls) >= TOOL_MESSAGES_MAX or size_of([exchange, turn.result]) > PAGE_BYTES:
         return finish(conversation, "", "The model has called too many tools")
 
     exchange.tool_messages.append({"role": "assistant", **turn.result})
@@ -156,8 +195,10 @@ async def on_result(turn: ResultTurn) -> Json:
 
 
 def finish(conversation: Conversation, answer: str, note: str | None) -> Json:
-    conversation.exchanges[-1].answer = answer[:ANSWER_MAX_CHARS]
-    conversation.exchanges[-1].note = note
+    exchange = conversation.exchanges[-1]
+    exchange.answer = answer
+    exchange.note = note
+    exchange.id = secrets.token_hex(8)
 
     return {"state": conversation}
 
@@ -177,13 +218,20 @@ def model_job(conversation: Conversation) -> Json:
     return {"answer": {"operation": "model", "body": messages, "attempts": 4}}
 
 
-@app.post("/job/model")
-async def run_model(job: Json) -> StreamingResponse:
+@app.post("/job/model", response_model=None)
+async def run_model(job: Json) -> StreamingResponse | Json:
     # Once the response has begun, an exception can no longer say what went wrong.
     try:
         chunks = await client.chat.completions.create(
             model=os.environ.get("MODEL", "scripted"), messages=job["body"], tools=[MULTIPLY], stream=True
         )
+    except openai.APIStatusError as error:
+        note = f"The model has failed: {error!s:.500}"
+        if error.status_code not in RETRIED_STATUSES:
+            return {"result": {"content": "", "tool_calls": [], "note": note}}
+
+        delay = error.response.headers.get("Retry-After")
+        raise HTTPException(502, note, {"Retry-After": delay} if delay else None) from error
     except openai.APIError as error:
         raise HTTPException(502, f"The model has failed: {error}") from error
 
@@ -192,25 +240,43 @@ async def run_model(job: Json) -> StreamingResponse:
 
 async def relay(chunks: openai.AsyncStream[ChatCompletionChunk]) -> AsyncIterator[Json]:
     content = ""
-    calls: dict[int, Json] = {}
+    calls: dict[int | str | None, Json] = {}
 
     # If the user stops the answer, this also closes the connection to the model.
     async with chunks:
         async for choice in (choice async for chunk in chunks for choice in chunk.choices):
-            if choice.delta.content:
-                content += choice.delta.content
+            # Some servers leave out fields that the client's types promise.
+            delta = choice.model_dump(warnings=False).get("delta") or {}
+            text = delta.get("content") or ""
+
+            for part in delta.get("tool_calls") or []:
+                add_to_call(calls, part)
+
+            is_too_long = size_of([content + text, *calls.values()]) > ANSWER_MAX_BYTES
+            if text and not is_too_long:
+                content += text
                 yield {"progress": content}
 
-            for part in choice.delta.tool_calls or []:
-                new_call = {"id": part.id, "type": "function", "function": {"name": "", "arguments": ""}}
-                function = calls.setdefault(part.index, new_call)["function"]
-                function["name"] += part.function and part.function.name or ""
-                function["arguments"] += part.function and part.function.arguments or ""
-
-            # A stream that ends before this has been cut off. The attempt then has no result, and is repeated.
-            if choice.finish_reason or len(content) >= ANSWER_MAX_CHARS:
-                yield {"result": {"content": content, "tool_calls": list(calls.values())}}
+            if reason := "length" if is_too_long else choice.finish_reason:
+                note = NOTES.get(reason)
+                yield {"result": {"content": content, "tool_calls": [] if note else [*calls.values()], "note": note}}
                 return
+
+    raise RuntimeError("the model's stream has ended without a finish reason")
+
+
+def add_to_call(calls: dict[int | str | None, Json], part: Json) -> None:
+    """A part without an index belongs to the call with its ID, or else to the last one."""
+    place = part["index"] if part.get("index") is not None else part.get("id") or next(reversed(calls), None)
+    new_call = {"id": part.get("id"), "type": "function", "function": {"name": "", "arguments": ""}}
+    call = calls.setdefault(place, new_call)
+
+    for field in ("name", "arguments"):
+        call["function"][field] += (part.get("function") or {}).get(field) or ""
+
+    # Gemini needs this back.
+    if "extra_content" in part:
+        call["extra_content"] = part["extra_content"]
 
 
 @app.post("/job/tools")

@@ -10,7 +10,14 @@ from fastapi import FastAPI
 from fastapi.responses import StreamingResponse
 
 SECONDS_PER_WORD = 0.04
-STORY = "A partition moved to another node, and nobody noticed. " * 20
+STORY = (
+    "The old lighthouse keeper was due to leave at midnight, but a ship was still finding its way through the fog. "
+    "He put down his bag, climbed the stairs again, and kept the lamp turning until she was safe in the harbour. "
+    "Only then did he hand the keys and the logbook to the young woman who had come to replace him. "
+    "She read every page, lit the lamp the next evening at the usual hour, and wrote her first line below his last. "
+    "The sailors saw the same light in the same place, night after night, through storms and through calm. "
+    "Years went by before one of them came ashore with a cake, and asked where the old man had gone. "
+)
 
 scripted_model = FastAPI()
 

@@ -137,6 +137,8 @@ export interface components {
             jobs?: {
                 [key: string]: number;
             } | null;
+            /** @description Set this to "required", so that a job succeeds only if its response has a result */
+            results?: string | null;
             /** @description The largest batch of messages that the worker takes */
             batch?: number | null;
             /**

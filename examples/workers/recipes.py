@@ -1,37 +1,133 @@
 """The recipes of docs/guides/recipes.md, with Flask. Each uses its own keys.
 
-nats-ring dev --state -- sh -c 'exec python3 -m gunicorn --bind 127.0.0.1:$PORT recipes:app'
+nats-ring dev --state -- sh -c 'exec python3 -m gunicorn --bind 127.0.0.1:$PORT --threads 64 recipes:app'
 """
 
+import json
 import os
+import secrets
 import time
+from bisect import bisect
 from collections.abc import Callable
+from itertools import accumulate
 from typing import Any
+from urllib.request import Request, urlopen
 
-from flask import Flask, request
+from flask import Flask, abort, request
 
 Json = dict[str, Any]
 
-PAGE_ENTRIES = int(os.environ.get("PAGE_ENTRIES", "100"))
+PAGE_BYTES = int(os.environ.get("PAGE_BYTES", "32000"))
+QUEUE_BYTES = int(os.environ.get("QUEUE_BYTES", "256000"))
+WEBHOOK_URL = os.environ.get("WEBHOOK_URL", "http://127.0.0.1:8000/events")
+WINDOW_JOBS = 4
 PRESENCE_SECONDS = float(os.environ.get("PRESENCE_SECONDS", "30"))
 SILENCE_SECONDS = float(os.environ.get("SILENCE_SECONDS", "60"))
 
 
+def size_of(value: Any) -> int:
+    return len(json.dumps(value))
+
+
 def append(turn: Json) -> Json:
+    entry = {"id": secrets.token_hex(8), "text": turn["body"]["text"]}
+    if size_of(entry) > PAGE_BYTES / 2:
+        abort(400, "The text is too long")
+
     history = turn["state"] or {"pages": 0, "entries": []}
-    history["entries"].append(turn["body"]["entry"])
+    entries = [*history["entries"], entry]
 
-    if len(history["entries"]) < 2 * PAGE_ENTRIES:
-        return {"state": history}
+    ends = list(accumulate(map(size_of, entries)))
+    if ends[-1] < 2 * PAGE_BYTES:
+        return {"state": {**history, "entries": entries}}
 
+    count = bisect(ends, PAGE_BYTES)
     pages = history["pages"] + 1
-    page = {"key": f"{turn['key']}/{pages}", "operation": "store", "body": history["entries"][:PAGE_ENTRIES]}
+    page = {"key": f"{turn['key']}/{pages}", "operation": "store", "body": entries[:count]}
 
-    return {"state": {"pages": pages, "entries": history["entries"][PAGE_ENTRIES:]}, "send": [page]}
+    return {"state": {"pages": pages, "entries": entries[count:]}, "send": [page]}
 
 
 def store(turn: Json) -> Json:
     return {"state": turn["body"]}
+
+
+def messages(turn: Json) -> Json:
+    history = turn["state"] or {"pages": 0, "entries": []}
+    ids = [entry["id"] for entry in history["entries"]]
+    cursor = turn["body"]["cursor"]
+
+    if cursor not in ids:
+        return {"reply": {**history, "snapshot": True, "cursor": ids[-1] if ids else None}}
+
+    return {"reply": {"entries": history["entries"][ids.index(cursor) + 1 :], "cursor": ids[-1]}}
+
+
+def enqueue(turn: Json) -> Json:
+    queue = [*(turn["state"] or []), {"id": turn["id"], "event": turn["body"]["event"]}]
+    if size_of(queue) > QUEUE_BYTES:
+        abort(429, "The queue is full")
+
+    return {"state": queue} if "head" in turn.get("jobs", {}) else deliver_head(queue)
+
+
+def deliver_head(queue: list[Json]) -> Json:
+    return {"state": queue, "jobs": {"head": {"operation": "deliver", "body": queue[0], "attempts": 100}}}
+
+
+def deliver(job: Json) -> Json:
+    headers = {"Content-Type": "application/json", "Idempotency-Key": job["body"]["id"]}
+
+    with urlopen(Request(WEBHOOK_URL, json.dumps(job["body"]["event"]).encode(), headers), timeout=10) as response:
+        return {"result": response.status}
+
+
+def after_deliver(turn: Json) -> Json:
+    head, *rest = turn["state"]
+    if "error" in turn:
+        app.logger.error("dropping the event %s: %s", head, turn["error"])
+
+    return deliver_head(rest) if rest else {"clear": ["state"]}
+
+
+def start_batch(turn: Json) -> Json:
+    if "jobs" in turn:
+        abort(409, "The batch is running")
+
+    return fill_window({"waiting": turn["body"]["items"], "started": 0, "total": 0, "failed": 0}, running=0)
+
+
+def fill_window(batch: Json, running: int) -> Json:
+    items = batch["waiting"][: WINDOW_JOBS - running]
+    jobs = {str(number): {"operation": "work", "body": item} for number, item in enumerate(items, batch["started"])}
+
+    state = {**batch, "waiting": batch["waiting"][len(items) :], "started": batch["started"] + len(items)}
+    return {"state": state, "jobs": jobs}
+
+
+def after_work(turn: Json) -> Json:
+    batch = turn["state"]
+
+    if "error" in turn:
+        batch["failed"] += 1
+    else:
+        batch["total"] += turn["result"]
+
+    return fill_window(batch, running=len(turn.get("jobs", {})))
+
+
+def work(job: Json) -> Json:
+    """Stands in for slow work."""
+    time.sleep(job["body"] / 1000)
+
+    return {"result": job["body"]}
+
+
+def set_status(turn: Json) -> Json:
+    previous = turn["state"]["version"] if turn["state"] else 0
+    order = {"status": turn["body"]["status"], "version": max(previous + 1, time.time_ns() // 1000)}
+
+    return {"state": order, "publish": [{"subject": "summaries.orders", "body": {"key": turn["key"], **order}}]}
 
 
 def here(turn: Json) -> Json:
@@ -95,8 +191,14 @@ def get(turn: Json) -> Json:
     return {"reply": turn["state"]}
 
 
+CALLS = [append, enqueue, start_batch, set_status, here, sell]
+READS = [get, messages, who]
+SENDS = [store, add]
+TIMERS = [sweep, report, silence]
+JOBS = [deliver, after_deliver, work, after_work]
+
 HANDLERS: dict[str, Callable[[Json], Json]] = {
-    handler.__name__: handler for handler in (append, store, here, sweep, who, sell, report, add, silence, get)
+    handler.__name__: handler for handler in CALLS + READS + SENDS + TIMERS + JOBS
 }
 
 app = Flask(__name__)
@@ -104,13 +206,25 @@ app = Flask(__name__)
 
 @app.get("/health")
 def health() -> Json:
-    operations = ["append", "here", "sell"]
-    return {"operations": operations, "reads": ["get", "who"], "internal": ["store", "add"], "nulls": "ignore"}
+    return {
+        "operations": [handler.__name__ for handler in CALLS],
+        "reads": [handler.__name__ for handler in READS],
+        "internal": [handler.__name__ for handler in SENDS],
+        "jobs": {"deliver": 16, "work": 16},
+        "nulls": "ignore",
+        "results": "required",
+    }
 
 
 @app.post("/call/<operation>")
-def call(operation: str) -> Json:
+@app.post("/job/<operation>")
+def run(operation: str) -> Json:
     return HANDLERS[operation](request.get_json())
+
+
+@app.post("/result")
+def result() -> Json:
+    return HANDLERS[f"after_{request.get_json()['operation']}"](request.get_json())
 
 
 @app.post("/timer")

@@ -156,6 +156,7 @@ func main() {
 			"reads":      []string{"status"},
 			"jobs":       object{"reserve": 100, "cancel": 100},
 			"nulls":      "ignore",
+			"results":    "required",
 		})
 	})
 

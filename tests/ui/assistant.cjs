@@ -5,7 +5,7 @@ const { test } = require("node:test");
 const { PHONE, Site, audit, counts, eventually, freePort, shows } = require("./site.cjs");
 
 const KEY = "chat é&1";
-const STORY = /^(A partition moved to another node, and nobody noticed\. ){20}The end\.$/;
+const STORY = /^The old lighthouse keeper (?!.*lighthouse).* had gone\. The end\.$/;
 
 async function startDev(site) {
   const port = await freePort();
@@ -46,7 +46,7 @@ test("an answer streams to every window, and each question has one stored answer
   const desk = await site.open(url, { viewport: { width: 820, height: 620 } });
   const phone = await site.open(url, PHONE);
   const bothShow = (selector, pattern) => Promise.all([desk, phone].map((page) => shows(page, selector, pattern)));
-  const last = "#recent article:last-child";
+  const last = ":is(#finished:has(+ #current:empty) article:last-child, #current article)";
 
   const askNext = async (text) => {
     questions.push(text);
@@ -54,11 +54,28 @@ test("an answer streams to every window, and each question has one stored answer
     await eventually(async () => assert.equal(await desk.textContent(`${last} .question`), text));
   };
 
-  await t.test("the model calls a tool, and its text stays text", async () => {
+  await t.test("the model calls a tool", async () => {
     await askNext("What is 1234 times 5678?");
     await bothShow(`${last} .answer`, /^That makes 7006652\.$/);
     await bothShow(last, /multiply .* → 7006652/);
+  });
 
+  await t.test("a partial answer shows after a reload, and can be stopped from another window", async () => {
+    await askNext("Tell me a story");
+    await shows(desk, ".partial", /lighthouse keeper/);
+    await phone.reload();
+    await shows(phone, ".partial", /lighthouse keeper/);
+
+    await shows(phone, ".partial", /in the harbour/);
+    await phone.click("#stop");
+    await bothShow(`${last} .note`, /^Stopped$/);
+    assert.match(stored(KEY).exchanges.at(-1).answer, /^The old lighthouse(?!.*The end)/);
+
+    await audit(desk, "assistant");
+    await audit(phone, "assistant-phone", ["light"]);
+  });
+
+  await t.test("the model's text stays text", async () => {
     const markup = '<img src=x onerror="alert(1)"> & «ü»';
     await askNext(markup);
     await bothShow(`${last} .answer`, /34\.$/);
@@ -66,32 +83,44 @@ test("an answer streams to every window, and each question has one stored answer
     await counts(phone, "img", 0);
   });
 
-  await t.test("a partial answer shows after a reload, and can be stopped from another window", async () => {
-    await askNext("Tell me a story");
-    await shows(desk, ".partial", /nobody noticed/);
-    await phone.reload();
-    await shows(phone, ".partial", /nobody noticed/);
+  await t.test("no answer starts again during a rolling restart", async () => {
+    await desk.evaluate(() => {
+      const current = document.getElementById("current");
+      let shown = "";
 
-    await phone.click("#stop");
-    await bothShow(`${last} .note`, /^Stopped$/);
-    assert.match(stored(KEY).exchanges.at(-1).answer, /^A partition moved(?!.*The end)/);
+      window.restarts = 0;
+      new MutationObserver(() => {
+        const text = current.querySelector(".partial")?.textContent;
+        if (text !== undefined && !text.startsWith(shown)) window.restarts += 1;
+        shown = text ?? "";
+      }).observe(current, { childList: true });
+    });
 
-    await audit(desk, "assistant");
-    await audit(phone, "assistant-phone", ["light"]);
-  });
+    const { owner } = JSON.parse(site.run("owner", KEY, "--json"));
+    const others = JSON.parse(site.run("status", "--json")).nodes.filter(({ node }) => node !== owner);
 
-  await t.test("an answer completes when its owner drains, and when the next one crashes", async () => {
-    for (const fault of ["stop", "kill"]) {
-      const { owner } = JSON.parse(site.run("owner", KEY, "--json"));
-      await askNext(`A story that is interrupted by ${fault}`);
-      await shows(desk, ".partial", /^A partition/);
+    for (const name of [owner, ...others.map(({ node }) => node)]) {
+      await askNext(`A story during the restart of ${name}`);
+      await shows(desk, ".partial", /^The old/);
 
-      site.run("dev", fault, owner);
+      site.run("dev", "restart", name);
       await bothShow(`${last} .answer`, STORY);
-
-      site.run("dev", "restart", owner);
       await replicated(site);
     }
+
+    assert.equal(await desk.evaluate(() => window.restarts), 0);
+  });
+
+  await t.test("an answer completes when its owner crashes", async () => {
+    const { owner } = JSON.parse(site.run("owner", KEY, "--json"));
+    await askNext("A story that is interrupted");
+    await shows(desk, ".partial", /^The old/);
+
+    site.run("dev", "kill", owner);
+    await bothShow(`${last} .answer`, STORY);
+
+    site.run("dev", "restart", owner);
+    await replicated(site);
   });
 
   await t.test("a long transcript is paged into further keys", async () => {
@@ -100,7 +129,9 @@ test("an answer streams to every window, and each question has one stored answer
       await shows(desk, `${last} .answer`, /^That makes/);
     }
 
-    await counts(desk, "article", 6);
+    await counts(desk, "article", 11);
+    await desk.reload();
+    await counts(desk, "article", 5);
     await eventually(() => stored(`${KEY}/1`));
     await desk.click("#earlier");
     await counts(desk, "article", 11);

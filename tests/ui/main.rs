@@ -62,14 +62,23 @@ fn a_large_ring_is_updated_in_place() {
     run("large");
 }
 
-#[test]
-fn the_assistant_stores_one_answer_per_question_through_a_drain_and_a_crash() {
+fn run_with_frameworks(file: &str) {
     let frameworks = cli::root().join("target/clients/frameworks");
     if !frameworks.is_dir() {
-        skip::skip("FastAPI");
+        skip::skip("Flask and FastAPI");
     }
 
-    assert!(command("assistant").env("FRAMEWORKS", frameworks).status().unwrap().success());
+    assert!(command(file).env("FRAMEWORKS", frameworks).status().unwrap().success());
+}
+
+#[test]
+fn the_assistant_stores_one_answer_per_question_through_a_rolling_restart_and_a_crash() {
+    run_with_frameworks("assistant");
+}
+
+#[test]
+fn a_chat_reconnects_without_a_gap_or_a_repeat() {
+    run_with_frameworks("chat");
 }
 
 #[test]

@@ -2,7 +2,10 @@
 
 /** @typedef {{role: string, content: string, tool_calls?: {function: {name: string, arguments: string}}[]}} Message */
 /** @typedef {{question: string, tool_messages: Message[], answer: string | null, note: string | null}} Exchange */
-/** @typedef {{exchanges: Exchange[], pages: number, partial_answer: string}} View */
+/**
+ * @typedef {{snapshot: boolean, finished: Exchange[], pages: number, current: Exchange | null, partial_answer: string,
+ *   cursor: string | null}} View
+ */
 
 const RETRY_MS = 1000;
 const ATTEMPTS = 20;
@@ -14,8 +17,8 @@ const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 const key = new URLSearchParams(location.search).get("chat") || randomId();
 history.replaceState(null, "", `?${new URLSearchParams({ chat: key })}`);
 
-/** @type {View} */
-let view = { exchanges: [], pages: 0, partial_answer: "" };
+/** The last reply. @type {View} */
+let view = { snapshot: true, finished: [], pages: 0, current: null, partial_answer: "", cursor: null };
 /** The number of the oldest page that is shown. */
 let firstPage = 1;
 
@@ -70,16 +73,16 @@ function render({ question, tool_messages, answer, note }) {
 /** @param {View} next @returns {void} */
 function show(next) {
   const isAtEnd = innerHeight + scrollY >= document.body.scrollHeight - 40;
-  const isAnswering = next.exchanges.at(-1)?.answer === null;
+  const isAnswering = next.current !== null;
 
-  // A new page would leave a gap after those that are shown.
-  if (next.pages !== view.pages) {
-    byId("archive").replaceChildren();
+  if (next.snapshot) {
+    byId("finished").replaceChildren();
     firstPage = next.pages + 1;
   }
 
   view = next;
-  byId("recent").replaceChildren(...view.exchanges.map(render));
+  byId("finished").append(...view.finished.map(render));
+  byId("current").replaceChildren(...(view.current ? [render(view.current)] : []));
   byId("earlier").hidden = firstPage === 1;
   byId("send").hidden = isAnswering;
   byId("stop").hidden = !isAnswering;
@@ -90,7 +93,7 @@ function show(next) {
 
 /** @returns {EventSource} */
 function watch() {
-  const events = new EventSource(`v1/watch/view?${new URLSearchParams({ key })}`);
+  const events = new EventSource(`v1/watch/view?${new URLSearchParams({ key, cursor: JSON.stringify(view.cursor) })}`);
   events.onmessage = (event) => show(JSON.parse(event.data));
 
   for (const name of ["error", "failed"]) {
@@ -125,9 +128,9 @@ byId("earlier").addEventListener("click", async () => {
   const page = await call("view", `${key}/${number}`, null);
 
   // The page may still be on its way to its key, or another click may have loaded it.
-  if (!page?.exchanges.length || firstPage !== number + 1) return;
+  if (!page?.finished.length || firstPage !== number + 1) return;
 
   firstPage = number;
-  byId("archive").prepend(...page.exchanges.map(render));
+  byId("finished").prepend(...page.finished.map(render));
   byId("earlier").hidden = firstPage === 1;
 });

@@ -11,11 +11,17 @@ from fastapi.responses import StreamingResponse
 
 app = FastAPI()
 
+if "MIDDLEWARE" in os.environ:
+
+    @app.middleware("http")
+    async def pass_on(request, call_next):
+        return await call_next(request)
+
 
 @app.get("/health")
 def health():
     jobs = {"sleep": 50, "stream": 10, "background": 1}
-    return {"operations": ["run"], "reads": ["view"], "jobs": jobs, "nulls": "ignore"}
+    return {"operations": ["run"], "reads": ["view"], "jobs": jobs, "nulls": "ignore", "results": "required"}
 
 
 @app.post("/call/run")

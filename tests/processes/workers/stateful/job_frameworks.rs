@@ -145,3 +145,15 @@ class payments:
     ring.call("w1", "checkout", &json!({ "key": "order-7", "cents": 250 })).await;
     ring.wait_for_state("w1", "order-7", json!("paid 250 for order-7")).await;
 }
+
+#[tokio::test]
+async fn a_streamed_job_that_raises_before_its_first_progress_fails_behind_fastapis_middleware() {
+    require_frameworks();
+
+    let ring = StatefulRing::start(1, PATIENT, &format!("env MIDDLEWARE=1 {}", uvicorn())).await;
+    start_stream(&ring, "recovers", 0, 1).await;
+    start_stream(&ring, "fails", 0, 2).await;
+
+    assert_eq!(ring.result_turn("w1", "recovers").await["result"], 2);
+    assert!(ring.result_turn("w1", "fails").await["error"].as_str().unwrap().starts_with("attempt 2 of 2 failed"));
+}

@@ -4,6 +4,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error, freeze_worker, signal_worker};
+use crate::common::cli::root;
 use crate::workers::fixture::{LIMIT, get, shows, until};
 
 const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -110,7 +111,17 @@ async fn an_invalid_job_fails_its_turn_and_limits_of_another_shape_are_ignored_w
     ring.node("w1").wait_log("in the worker's /health: expected each operation with the number", LIMIT).await;
 
     assert_eq!(ring.add("w1", "a", 1).await, 1);
-    assert_error(&ring.start_job("w1", "a", json!({})).await, "internal", r#"as in {"work": 10}"#);
+    assert_error(&ring.start_job("w1", "a", json!({})).await, "internal", r#"but found ["work"]"#);
+
+    std::fs::write(folder.join("new"), r#"{"work": 20, "mail": "5"}"#).unwrap();
+    std::fs::rename(folder.join("new"), folder.join("jobs")).unwrap();
+    ring.node("w1").wait_log(r#"the limit of 'mail' is "5""#, LIMIT).await;
+
+    let mail = ring.start_job("w1", "a", json!({ "operation": "mail" })).await;
+    assert_error(&mail, "internal", r#"the limit of 'mail' is "5""#);
+
+    ring.start_job("w1", "a", json!({})).await;
+    assert_eq!(ring.result_turn("w1", "a").await["result"]["attempt"], 1);
 }
 
 #[tokio::test]
@@ -293,4 +304,41 @@ async fn a_job_with_the_longest_names_and_the_largest_result_is_imported_and_exp
     // The worker cannot store so large a turn as its state, so the result stays.
     assert!(ring.billing.run(&format!("export {path}"), 0).await.contains("exported 1"));
     assert!(std::fs::metadata(&path).unwrap().len() > 768 * 1024);
+}
+
+#[tokio::test]
+async fn one_command_cancels_a_job_and_another_runs_a_waiting_one_now() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let node = ring.node("w1");
+
+    let busy = json!({ "chunks": ["busy"], "status": 429, "headers": { "Retry-After": 3600 } });
+    ring.start_job("w1", "waiting", json!({ "body": busy })).await;
+    shows(node, "/v1/state/waiting", r#""attempts":1"#).await;
+
+    assert!(ring.billing.run("state retry waiting job", 0).await.contains("is due now"));
+    shows(node, "/v1/state/waiting", r#""attempts":2"#).await;
+
+    ring.start_job("w1", "running", endless(json!([r#"{"progress":1}"#]))).await;
+    shows(node, "/v1/state/running", r#""progress":"1""#).await;
+    assert!(ring.billing.run("state retry running job", 10).await.contains("is running"));
+    assert!(ring.billing.run("state cancel running work", 10).await.contains("does not exist; the key has 'job'"));
+
+    for key in ["waiting", "running"] {
+        assert!(ring.billing.run(&format!("state cancel {key} job"), 0).await.contains("cancelled the job 'job'"));
+        assert_eq!(ring.result_turn("w1", key).await["error"], "an operator has cancelled the job");
+    }
+}
+
+#[tokio::test]
+async fn a_key_that_expires_as_the_guide_advises_is_not_revived_by_its_job() {
+    let guide = std::fs::read_to_string(root().join("docs/guides/stateful-workers.md")).unwrap();
+    let (_, advice) = guide.split_once("To make a key expire").unwrap();
+
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    std::fs::write(ring.folder_of("w1").join("expiry"), advice.split('`').nth(1).unwrap()).unwrap();
+
+    ring.start_job("w1", "a", json!({ "body": { "wait for": "go" } })).await;
+    ring.respond("w1", "a", r#"{"state":"expires","timer":0}"#).await;
+
+    shows(ring.node("w1"), "/v1/state/a", "not_found").await;
 }

@@ -1,5 +1,6 @@
 //! Sidecars with `--state`, and the examples of stateful workers.
 
+mod assistant;
 mod backup;
 mod batches;
 mod capacity;
@@ -14,6 +15,8 @@ mod fixture;
 mod generated;
 mod isolation;
 mod job_frameworks;
+mod job_interruptions;
+mod job_responses;
 mod jobs;
 mod older_members;
 mod operators;

@@ -5,7 +5,7 @@ In the folder CONTROL, the files in HEALTH_FAULTS fail its health checks, and `o
 its body appends its key and ID to the file `ids`.
 
 The body of a job says how it responds, and `/result` keeps its turn as the state. The file `jobs` replaces that field
-of the health response.
+of the health response, and the file `results` sets that field.
 
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 """
@@ -13,6 +13,7 @@ The variable BATCH makes it take batches, and RESULT_KEYS says which keys their 
 import gzip
 import json
 import os
+import signal
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -47,12 +48,14 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
     unhealthy_until = 0.0
+    has_run_job = False
 
     def do_GET(self):
         extra = (CONTROL / "operations").read_text().split() if (CONTROL / "operations").exists() else []
         offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"], "internal": ["hidden"]}
         offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
         offered["jobs"] = json.loads((CONTROL / "jobs").read_text()) if (CONTROL / "jobs").exists() else {"work": 2}
+        offered["results"] = "required" if (CONTROL / "results").exists() else None
 
         status = next((status for file, status in HEALTH_FAULTS.items() if (CONTROL / file).exists()), 200)
         if status != 200:
@@ -74,8 +77,20 @@ class Handler(BaseHTTPRequestHandler):
 
     def run_job(self, job):
         script = job["body"] or {}
+        if script.get("closes reused connection") and self.has_run_job:
+            print("closing a reused connection", flush=True)
+            self.close_connection = True
+            return None
+
+        self.has_run_job = True
         with open(CONTROL / "ids", "a") as file:
             file.write(f"{job['key']} {job['id']}\n")
+
+        if script.get("crash") == "node":
+            os.kill(os.getppid(), signal.SIGKILL)
+            os._exit(1)
+
+        time.sleep(script.get("seconds", 0))
 
         if script.get("crash") == "always" or script.get("crash") and job["attempt"] == 1:
             runs = (CONTROL / "ids").read_text().count(job["id"])
@@ -148,6 +163,8 @@ class Handler(BaseHTTPRequestHandler):
             return 200, json.dumps(options["result"])
         elif self.path == "/timer" and turn["state"] == "poison":
             os._exit(1)
+        elif self.path == "/timer" and turn["state"] == "expires":
+            return 200, (CONTROL / "expiry").read_text()
         elif self.path == "/timer" and turn["state"] == "hanging timer":
             threading.Event().wait()
         elif self.path == "/call/hidden" or "name" in turn:
@@ -156,6 +173,10 @@ class Handler(BaseHTTPRequestHandler):
             return 200, json.dumps({"state": (turn["state"] or 0) + 1000})
         elif self.path == "/call/echo":
             return 200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}'
+        elif self.path == "/call/peek" and "cursor" in options:
+            count = turn["state"] or 0
+            reply = {"new": list(range((body["cursor"] or 0) + 1, count + 1)), "cursor": count, **body.get("and", {})}
+            return 200, json.dumps({"reply": reply})
         elif self.path == "/call/peek" and body is None:
             reply = [turn["state"], *turn.get("headers", {}).values()]
             return 500 if (CONTROL / "broken").exists() else 200, json.dumps({"reply": reply})

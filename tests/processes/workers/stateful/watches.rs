@@ -140,3 +140,35 @@ async fn a_node_with_all_its_watches_rejects_more_and_still_takes_calls() {
     shows(ring.node("w1"), "/metrics", "state_watches 2.0\n").await;
     watch(&ring, "w1", "key=b", &[]).await.assert_receives("[null]").await;
 }
+
+#[tokio::test]
+async fn a_watch_with_a_cursor_sends_only_what_is_new_and_resumes_from_the_last_event_id() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    ring.add("w1", "a", 2).await;
+
+    let mut first = watch(&ring, "w1", "key=a&cursor=null", &[]).await;
+    let expected = "retry: 1000\nid: cbnVsbA\ndata: {\"new\": [1, 2], \"cursor\": 2}\nid: cMg\n\n";
+    assert_eq!(first.take_event().await.unwrap(), expected);
+
+    ring.add("w1", "a", 1).await;
+    first.assert_receives("data: {\"new\": [3], \"cursor\": 3}\nid: cMw\n\n").await;
+
+    for (id, new) in [("cMg", "[3]"), ("cMg==", "[3]"), ("1", "[2, 3]"), ("c!", "[2, 3]"), ("", "[2, 3]")] {
+        let mut resumed = watch(&ring, "w1", "key=a&cursor=1", &[("last-event-id", id)]).await;
+        assert!(resumed.take_event().await.unwrap().contains(&format!(r#""new": {new}"#)), "{id}");
+    }
+
+    let long = query(&json!({ "and": { "cursor": "x".repeat(300) } }).to_string());
+    let failed = watch(&ring, "w1", &format!("key=a&cursor=2&body={long}"), &[]).await.take_event().await.unwrap();
+    assert!(
+        failed.starts_with("retry: 1000\nid: cMg\nevent: failed\n") && failed.matches("id: ").count() == 1,
+        "{failed}"
+    );
+
+    for (parameters, cause) in [("cursor=a1", "not valid JSON"), ("cursor=null&body=1", "must be a JSON object")] {
+        assert_error(&get(ring.node("w1"), &format!("/v1/watch/peek?key=a&{parameters}")).await, "bad_request", cause);
+    }
+
+    let printed = ring.billing.run("state watch a peek --cursor 1 --count 1", 0).await;
+    assert_eq!(printed.trim(), r#"{"new": [2, 3], "cursor": 3}"#);
+}

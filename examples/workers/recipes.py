@@ -55,7 +55,7 @@ def store(turn: Json) -> Json:
 def messages(turn: Json) -> Json:
     history = turn["state"] or {"pages": 0, "entries": []}
     ids = [entry["id"] for entry in history["entries"]]
-    cursor = turn["body"]["cursor"]
+    cursor = (turn["body"] or {}).get("cursor")
 
     if cursor not in ids:
         return {"reply": {**history, "snapshot": True, "cursor": ids[-1] if ids else None}}
@@ -77,8 +77,13 @@ def deliver_head(queue: list[Json]) -> Json:
 
 def deliver(job: Json) -> Json:
     headers = {"Content-Type": "application/json", "Idempotency-Key": job["body"]["id"]}
+    webhook = Request(WEBHOOK_URL, json.dumps(job["body"]["event"]).encode(), headers)
 
-    with urlopen(Request(WEBHOOK_URL, json.dumps(job["body"]["event"]).encode(), headers), timeout=10) as response:
+    with urlopen(webhook, timeout=10) as response:
+        # urlopen follows a redirect with a GET, and without the event.
+        if response.url != WEBHOOK_URL:
+            abort(502, f"The endpoint redirects to {response.url}")
+
         return {"result": response.status}
 
 

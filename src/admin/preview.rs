@@ -12,7 +12,7 @@ use super::overview::{effective_replicas, live_replicas, replicas_needed};
 use super::types::{NodeShare, NodeState, PartitionMove, Preview};
 use crate::coord::{LeaseState, MemberFacts, PlanMember, PlanReservation, Revision};
 use crate::ring::plan::{PlanConstraints, plan_rows};
-use crate::types::{CRASH_NOTES, Incarnation, JOBS, NodeId, NodeName, PartitionId, SENDS};
+use crate::types::{Incarnation, JOBS, NodeId, NodeName, PartitionId, SENDS};
 
 /// Plans each partition's replicas on `members`, owner first.
 pub(super) fn planned_rows(view: &BucketView, members: &[PlanMember]) -> Result<Vec<Vec<NodeName>>, AdminError> {
@@ -90,15 +90,14 @@ pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<Partitio
     Ok(if stranded.is_empty() { stranded_by_rollback(view, id) } else { stranded })
 }
 
-/// If all other nodes run a release that lacks a kind of row, only a replica shows that they can read a partition.
+/// If all other nodes run a release without sends or jobs, only a replica shows that they can read a partition.
 fn stranded_by_rollback(view: &BucketView, id: &NodeId) -> Vec<PartitionId> {
     let has_label = |node: &NodeName, wanted: &str| {
         let facts = view.members.get(node).map(|member| MemberFacts::decode(&member.version)).unwrap_or_default();
         facts.service_labels.iter().any(|label| label == wanted)
     };
 
-    let needed_labels =
-        Vec::from_iter([SENDS, JOBS, CRASH_NOTES].into_iter().filter(|label| has_label(&id.node, label)));
+    let needed_labels = Vec::from_iter([SENDS, JOBS].into_iter().filter(|label| has_label(&id.node, label)));
     let can_read_all = |node: &NodeName| needed_labels.iter().all(|label| has_label(node, label));
 
     let has_successor =

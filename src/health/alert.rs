@@ -174,7 +174,8 @@ impl AlertKind {
                 "for a directory DIR of unused files: if a cache lacks entries, run 'nats-ring restore DIR'; if \
                  workers' state is missing and at least two nodes have such files, stop all nodes, replace each node's \
                  files with its unused ones, delete the ring's bucket, and start a node that has none last, with an \
-                 empty directory; delete DIR once nothing is missing. For the files of another --node: to return to \
+                 empty directory. That undoes later writes in all partitions, so keep a copy of the current files. \
+                 Delete DIR once nothing is missing. For the files of another --node: to return to \
                  their data, stop all nodes, delete the ring's bucket, and start the nodes under their former names; \
                  otherwise delete those files"
             }

@@ -35,7 +35,7 @@ use crate::service::{
     StoredStateHooks,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{CRASH_NOTES, DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version, describe_bytes};
+use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version, describe_bytes};
 
 /// The kind of a stateful ring, which no other service may join.
 pub(crate) const STATE_KIND: &str = "state";
@@ -84,11 +84,7 @@ impl StateService {
     pub(crate) fn stats(&self) -> StateStats {
         let TurnExecutor { store, counters, handler, .. } = &self.executor;
         let member_without = |label| self.executor.ring().and_then(|ring| ring.member_without_label(label));
-        let older = OlderMembers {
-            without_sends: member_without(SENDS),
-            without_jobs: member_without(JOBS),
-            without_crash_notes: member_without(CRASH_NOTES),
-        };
+        let older = OlderMembers { without_sends: member_without(SENDS), without_jobs: member_without(JOBS) };
 
         let mut stats = StateStats::collect(store, counters, &handler.job_limits(), &older);
         stats.watches = self.open_watches.load(Ordering::Relaxed);
@@ -384,7 +380,7 @@ impl PlainHeaders for StateService {
 impl MembershipHooks for StateService {
     fn labels(&self) -> Vec<String> {
         let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)];
-        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS, JOBS, CRASH_NOTES].map(str::to_owned));
+        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS, JOBS].map(str::to_owned));
         labels.extend(self.settings_label.clone());
 
         if self.executor.commit_rule == CommitRule::Synced {

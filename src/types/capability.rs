@@ -6,8 +6,6 @@
 pub(crate) const SENDS: &str = "sends";
 /// The same for the rows of jobs.
 pub(crate) const JOBS: &str = "jobs";
-/// The same for the crash notes of jobs.
-pub(crate) const CRASH_NOTES: &str = "crash-notes";
 
 /// A feature that some releases lack. Add a variant for each new feature that an older member would mishandle.
 #[doc(hidden)]

@@ -456,7 +456,7 @@ guards! {
     ///
     /// Without it: a deploy repeats short jobs.
     JobGrace = "job-grace",
-    /// An attempt waits until its crash note would survive a power failure (`state::jobs::runner`).
+    /// An attempt waits until its crash note would survive a power failure (`state::jobs::crash_notes`).
     ///
     /// Without it: a job kills one node after another.
     CrashNoteFirst = "crash-note-first",

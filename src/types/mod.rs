@@ -33,7 +33,7 @@ mod version;
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 pub(crate) use attempts::AttemptRecord;
 pub use capability::Capability;
-pub(crate) use capability::{CRASH_NOTES, JOBS, SENDS};
+pub(crate) use capability::{JOBS, SENDS};
 pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
 pub use error_code::{ErrorCode, Executed};

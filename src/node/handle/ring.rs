@@ -293,6 +293,12 @@ impl Ring {
         self.inner.shutting_down.cancel();
     }
 
+    /// Whether a drain has been announced.
+    #[cfg(feature = "cli")]
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.inner.shutting_down.is_cancelled()
+    }
+
     /// Waits until the node has ended.
     ///
     /// # Errors

@@ -92,7 +92,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::Flushing => hooks::extend_releases(state),
         Input::Refilled(request, outcome) => refill::finish(state, &request, outcome),
         Input::JobGrace(grace) => state.job_grace = grace,
-        Input::JobsEnded { op, partition } => grace::jobs_ended(state, op, partition),
+        Input::JobsEnded { op, partition } => grace::end_wait(state, op, partition),
         Input::Pressure { partition } => handoff::abandon_under_pressure(state, partition),
         Input::Transferred { partition, epoch, result } => {
             handoff::transfer_done(state, partition, epoch, result.map_err(StepFailure::decode));

@@ -180,13 +180,18 @@ impl JobClient {
         trial: JobTrial<'_>,
         error: JobError,
     ) -> JobError {
-        let verdict = trial.judge();
+        let mut verdict = trial.judge();
         sleep(COINCIDENCE_TIME).await;
 
         let fails_check = instance.failure().is_none() && link.fails_health_check().await;
         if !fails_check && instance.failure().is_none() {
             trial.record_survival();
             return error;
+        }
+
+        // The signal that stops this node may have reached its worker too.
+        if link.ring().is_some_and(|ring| ring.is_shutting_down()) {
+            verdict.crash.is_failed_attempt = false;
         }
 
         trial.record_crash();

@@ -131,7 +131,11 @@ pub(in crate::state) enum JobRow {
         key: Arc<str>,
         name: Arc<str>,
     },
-    /// Does nothing if there is no such job.
+    /// Does nothing if there is no such job. It is encoded as the removal of a job of the empty key, whose name has the
+    /// fields as JSON. Release 0.7 therefore ignores it, and still reads a log that has one.
+    ///
+    /// It must stay last, because serde would number a later variant differently when it writes and when it reads.
+    #[serde(skip)]
     CrashNote {
         key: Arc<str>,
         name: Arc<str>,

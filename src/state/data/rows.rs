@@ -175,8 +175,8 @@ pub(in crate::state) enum RowError {
     UnknownFormat,
     #[error("cannot encode or decode a row of state: {0}")]
     Malformed(#[from] postcard::Error),
-    #[error("cannot encode or decode the origin of the state: {0}")]
-    MalformedOrigin(#[from] serde_json::Error),
+    #[error("cannot encode or decode the JSON in a row of state: {0}")]
+    MalformedJson(#[from] serde_json::Error),
 }
 
 /// Rounds up, so that no timer fires and no reply expires early.
@@ -203,6 +203,11 @@ pub(in crate::state) fn append(buffer: &mut Vec<u8>, row: &Row) -> Result<(), Ro
     if let Row::Origin(origin) = row {
         append(buffer, &Row::State { key: "".into(), state: Some(serde_json::to_string(origin)?.into()) })?;
         return append(buffer, &Row::State { key: "".into(), state: None });
+    }
+
+    if let Row::Job(JobRow::CrashNote { key, name, note }) = row {
+        let fields = serde_json::to_string(&(key, name, note))?;
+        return append(buffer, &Row::Job(JobRow::Removed { key: "".into(), name: fields.into() }));
     }
 
     postcard::to_io(row, buffer)?;
@@ -236,6 +241,10 @@ pub(in crate::state) fn decode(bytes: &[u8]) -> Result<Vec<Row>, RowError> {
             Row::State { key, state } if key.is_empty() => {
                 let origin = state.as_deref().map(serde_json::from_str).transpose()?;
                 rows.extend(origin.map(Row::Origin));
+            }
+            Row::Job(JobRow::Removed { key, name: fields }) if key.is_empty() => {
+                let (key, name, note) = serde_json::from_str(&fields)?;
+                rows.push(Row::Job(JobRow::CrashNote { key, name, note }));
             }
             row => rows.push(row),
         }

@@ -72,7 +72,8 @@ impl AttemptTask<'_> {
 
         // A container that is out of memory can kill the worker a moment before it kills this node.
         let has_crashed = matches!(ended, Err(JobError { kind: JobErrorKind::Crashed(_), .. }));
-        let kept_note = self.started.crash_note.filter(|_| has_crashed);
+        let kept_note =
+            self.started.crash_note.filter(|_| has_crashed).map(|note| CrashNote { is_running: true, ..note });
 
         match next_status(&self.started, ended, store.change_max_bytes, rng) {
             Some(status) => self.commit(status, kept_note),

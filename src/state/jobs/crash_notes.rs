@@ -3,33 +3,31 @@
 //! Nobody knows which jobs were running at a first crash, and recording every start would cost a write. So the jobs
 //! that are due at a takeover get a `CrashNote`, and only their starts are recorded. Start at `review`.
 
+use std::sync::MutexGuard;
+
 use super::retry::status_after_node_crash;
 use crate::service::Grant;
 use crate::state::data::job::{CrashNote, JobRow};
-use crate::state::data::job_table::{JobTable, StoredJob};
+use crate::state::data::job_table::{JobTable, StartedJob, StoredJob};
 use crate::state::data::rows::Row;
+use crate::state::partition::held::HeldPartition;
 use crate::state::turns::executor::TurnExecutor;
-use crate::types::{CRASH_NOTES, RandomSource, Time};
+use crate::state::turns::store::StateStore;
+use crate::types::guard::{self, Guard};
+use crate::types::{RandomSource, Time, Version};
 
-/// With the longest names, their rows still fit in the smallest message.
+/// With the longest names, their rows take about 150 KiB.
 const JOBS_PER_CHANGE: usize = 16;
-
-/// Whether all members can read crash notes. `None` while the node is starting or leaving. Must not be called under a
-/// partition's lock.
-pub(in crate::state) fn are_supported(executor: &TurnExecutor) -> Option<bool> {
-    Some(!executor.ring()?.any_member_lacks(CRASH_NOTES))
-}
 
 /// Once per ownership, and before any job starts: counts the crash for the jobs that were running, and after a
 /// takeover notes those that may have been.
 pub(super) fn review(executor: &TurnExecutor, grant: &Grant) {
-    let Some(is_supported) = are_supported(executor) else { return };
     let Some(owned_at) = executor.store.owned(grant).ok().and_then(|mut held| held.unreviewed_since.take()) else {
         return;
     };
 
     let taken_over_at = grant.is_takeover().then_some(owned_at);
-    let may_change = |jobs: &JobTable| is_supported && (taken_over_at.is_some() || jobs.has_crash_notes());
+    let may_change = |jobs: &JobTable| taken_over_at.is_some() || jobs.has_crash_notes();
 
     update_jobs(executor, grant, may_change, |stored| reviewed_rows(stored, taken_over_at, &executor.rng));
 }
@@ -53,15 +51,28 @@ fn reviewed_rows(stored: &StoredJob, taken_over_at: Option<Time>, rng: &RandomSo
     }
 }
 
+/// Unlocks the partition, and returns the version that must be durable before the attempt runs.
+pub(super) fn record_start(
+    store: &StateStore,
+    held: MutexGuard<'_, HeldPartition>,
+    grant: &Grant,
+    started: &StartedJob,
+) -> Version {
+    let earlier = held.data.version();
+    let Some(note) = started.crash_note else { return earlier };
+
+    let row = JobRow::crash_note(&started.job, CrashNote { is_running: true, ..note });
+    let noted = store.commit_rows_to(held, grant, vec![Row::Job(row)]);
+
+    noted.ok().filter(|_| guard::holds(Guard::CrashNoteFirst)).unwrap_or(earlier)
+}
+
 /// Records that the jobs of a partition that is being handed off have not crashed this node. A planned stop of all
 /// nodes would otherwise look like a crash.
 pub(in crate::state) fn record_handoff(executor: &TurnExecutor, grant: &Grant) {
     review(executor, grant);
 
-    let is_supported = are_supported(executor) != Some(false);
-    let may_change = |jobs: &JobTable| is_supported && jobs.has_crash_notes();
-
-    update_jobs(executor, grant, may_change, |stored| reviewed_rows(stored, None, &executor.rng));
+    update_jobs(executor, grant, JobTable::has_crash_notes, |stored| reviewed_rows(stored, None, &executor.rng));
 }
 
 /// Commits the rows for each job, and lets turns have the partition in between.

@@ -46,6 +46,6 @@ pub(in crate::state) fn end_for_handoff(store: &StateStore, grant: &Grant) {
 
     if let jobs @ 1.. = held.data.jobs.running() {
         let partition = grant.partition;
-        tracing::warn!(%partition, jobs, "interrupting running jobs, which the next owner starts again; see --job-grace");
+        tracing::warn!(%partition, jobs, "interrupting running jobs, which the next owner starts again");
     }
 }

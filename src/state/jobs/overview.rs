@@ -22,6 +22,7 @@ use crate::types::Time;
 
 /// A shorter wait is ordinary during a deploy or a failover.
 const BLOCKED_TIME_MAX: Duration = Duration::from_secs(5);
+const HOLD_ADVICE: &str = "another job may be the cause, and 'nats-ring state list --failing' lists their keys";
 
 /// Progress is not stored, so it holds back only further attempts, and no turn.
 pub(super) fn usage_with_progress(data: &PartitionState) -> QuotaUsage {
@@ -200,7 +201,10 @@ impl JobOverview<'_> {
             let rank = StallRank::HeldFor(Reverse(stored.hold.unwrap_or_default()));
             let cause = stored.last_error.as_deref().unwrap_or_default();
 
-            Stall { rank, description: format!("{} is held back, because {cause}", stored.job.describe()) }
+            Stall {
+                rank,
+                description: format!("{} is held back, because {cause}; {HOLD_ADVICE}", stored.job.describe()),
+            }
         });
 
         stalls.chain(holds).min()

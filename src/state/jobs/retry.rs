@@ -57,7 +57,8 @@ pub(super) fn status_after_node_crash(stored: &StoredJob, crashes: u32, rng: &Ra
     let crash = JobCrash::in_a_row(crashes, NODE_CRASH_DELAY_MIN);
     let cause = format!("its node failed {} times while this job was due or running", crashes.saturating_add(1));
 
-    let delay_ms = delay_ms_after_crash(crash.delay, rng);
+    // A crash of only the worker may already have earned it a longer delay.
+    let delay_ms = delay_ms_after_crash(crash.delay, rng).max(stored.hold.map_or(0, remaining_ms));
     let waiting = JobStatus { failures: stored.failures, delay_ms, is_held_back: true, ..JobStatus::default() };
 
     with_error(waiting, &JobError { cause, kind: JobErrorKind::Crashed(crash) }, &stored.job.spec)

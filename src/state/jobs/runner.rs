@@ -10,10 +10,7 @@ use super::crash_notes;
 use super::overview::{next_to_start, usage_with_progress};
 use crate::node::Ring;
 use crate::state::api::job_limits::JobLimits;
-use crate::state::data::job::{CrashNote, JobRow};
-use crate::state::data::rows::Row;
 use crate::state::service::StateService;
-use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Throttle, Time};
 
 /// How soon a due job is looked at again. The end of an attempt wakes the runner, but a freed quota or a new limit
@@ -87,7 +84,6 @@ impl JobRunner {
         }
 
         let Some(ring) = executor.ring() else { return Some(RECHECK_DELAY) };
-        let takes_notes = crash_notes::are_supported(executor) == Some(true);
         let limits = executor.handler.job_limits();
         let mut recheck = None;
         let mut started = 0;
@@ -101,7 +97,7 @@ impl JobRunner {
                 return Some(Duration::ZERO);
             }
 
-            if self.has_room(&head.operation, &limits) && self.start(&ring, &head, takes_notes, now) {
+            if self.has_room(&head.operation, &limits) && self.start(&ring, &head, now) {
                 started += 1;
                 heads.extend(self.successor_of(head));
             } else {
@@ -151,7 +147,7 @@ impl JobRunner {
     }
 
     /// Returns false if no job of the queue can start at present.
-    fn start(self: &Arc<Self>, ring: &Ring, head: &QueueHead, takes_notes: bool, now: Time) -> bool {
+    fn start(self: &Arc<Self>, ring: &Ring, head: &QueueHead, now: Time) -> bool {
         let store = &self.service.executor.store;
         let mut held = store.slot(head.partition).lock();
 
@@ -164,22 +160,8 @@ impl JobRunner {
         held.data.free_replies(excess_bytes, now);
 
         let Some(job) = next_to_start(&held, &head.operation, &store.account.quota(), now) else { return false };
-        let Some(mut started) = held.data.jobs.start(&job) else { return false };
-        let mut version = held.data.version();
-
-        started.crash_note =
-            started.crash_note.filter(|_| takes_notes).map(|note| CrashNote { is_running: true, ..note });
-        let noted = match started.crash_note {
-            Some(note) => store.commit_rows_to(held, &grant, vec![Row::Job(JobRow::crash_note(&job, note))]).ok(),
-            None => {
-                drop(held);
-                None
-            }
-        };
-
-        if let Some(noted) = noted.filter(|_| guard::holds(Guard::CrashNoteFirst)) {
-            version = noted;
-        }
+        let Some(started) = held.data.jobs.start(&job) else { return false };
+        let version = crash_notes::record_start(store, held, &grant, &started);
 
         *self.running().entry(Arc::clone(&head.operation)).or_default() += 1;
         let slot = JobSlot { runner: Arc::clone(self), operation: Arc::clone(&head.operation) };

@@ -9,7 +9,6 @@ use crate::service::{Grant, ServiceError};
 use crate::state::data::job::{JobRow, JobStatus};
 use crate::state::data::job_table::{JobPhase, JobPlace};
 use crate::state::data::rows::Row;
-use crate::state::jobs::crash_notes;
 use crate::state::partition::held::HeldPartition;
 use crate::state::turns::executor::TurnExecutor;
 
@@ -34,7 +33,6 @@ pub(super) fn cancel(executor: &TurnExecutor, grant: &Grant, place: &JobPlace) -
 /// Returns false unless the job is waiting. It keeps its failures, and its crash note.
 pub(super) fn retry(executor: &TurnExecutor, grant: &Grant, place: &JobPlace) -> Result<bool, ServiceError> {
     let now = executor.store.clock.now();
-    let takes_notes = crash_notes::are_supported(executor) == Some(true);
 
     let held = executor.store.owned(grant)?;
     let Some(stored) = held.data.jobs.all().get(place).filter(|stored| matches!(stored.phase, JobPhase::Waiting))
@@ -48,7 +46,7 @@ pub(super) fn retry(executor: &TurnExecutor, grant: &Grant, place: &JobPlace) ->
     }
 
     let status_row = JobRow::status(&stored.job, JobStatus { delay_ms: 0, is_held_back: false, ..stored.status(now) });
-    let note_row = stored.crash_note.filter(|_| takes_notes).map(|note| JobRow::crash_note(&stored.job, note));
+    let note_row = stored.crash_note.map(|note| JobRow::crash_note(&stored.job, note));
     commit(executor, held, grant, [status_row].into_iter().chain(note_row))?;
 
     executor.handler.on_repair(&place.0);

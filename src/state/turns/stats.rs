@@ -41,7 +41,6 @@ pub(in crate::state) struct Counters {
 pub(in crate::state) struct OlderMembers {
     pub(in crate::state) without_sends: Option<NodeName>,
     pub(in crate::state) without_jobs: Option<NodeName>,
-    pub(in crate::state) without_crash_notes: Option<NodeName>,
 }
 
 impl OlderMembers {
@@ -53,9 +52,6 @@ impl OlderMembers {
             }
             Self { without_jobs: Some(node), .. } if !data.jobs.all().is_empty() => {
                 (node, "before 0.7, and cannot replicate jobs")
-            }
-            Self { without_crash_notes: Some(node), .. } if data.jobs.has_crash_notes() => {
-                (node, "before 0.8, and cannot replicate the jobs that were due at the last crash")
             }
             _ => return None,
         };

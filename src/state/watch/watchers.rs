@@ -7,7 +7,6 @@
 //! of the new cursor. A slow watcher thus misses nothing, and causes no reads.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -108,6 +107,8 @@ enum LastRead {
 
 #[derive(Default)]
 struct WatcherGroup {
+    /// Its key in the queue.
+    place: u64,
     members: BTreeSet<WatcherId>,
     /// When a member needs a read, whatever the last one was.
     wanted_at: Option<Time>,
@@ -154,10 +155,10 @@ pub(super) struct TakenEvent {
 pub(super) struct KeyWatchers {
     watchers: BTreeMap<WatcherId, Watcher>,
     groups: BTreeMap<ReadRequest, WatcherGroup>,
+    /// The groups in the order of their turns. A new group, and one that has just been read, goes to the back.
+    queue: BTreeMap<u64, ReadRequest>,
     round: u64,
     last_watcher: WatcherId,
-    /// That of the group that was read last.
-    last_request: Option<ReadRequest>,
 }
 
 impl KeyWatchers {
@@ -165,7 +166,7 @@ impl KeyWatchers {
         self.last_watcher.0 += 1;
         let id = self.last_watcher;
 
-        let group = self.groups.entry(request.clone()).or_default();
+        let group = self.group_for(&request, None);
         group.members.insert(id);
         group.want_read_at(Some(Time::ZERO));
 
@@ -175,11 +176,26 @@ impl KeyWatchers {
 
     pub(super) fn remove(&mut self, id: WatcherId) {
         let Some(watcher) = self.watchers.remove(&id) else { return };
-        let Some(group) = self.groups.get_mut(&watcher.request) else { return };
-        group.members.remove(&id);
+
+        self.leave_group(&watcher.request, &[id]);
+    }
+
+    /// Creates the group with this last read, if necessary.
+    fn group_for(&mut self, request: &ReadRequest, last_read: Option<LastRead>) -> &mut WatcherGroup {
+        self.groups.entry(request.clone()).or_insert_with(|| WatcherGroup {
+            place: push_back(&mut self.queue, request),
+            last_read,
+            ..WatcherGroup::default()
+        })
+    }
+
+    fn leave_group(&mut self, request: &ReadRequest, ids: &[WatcherId]) {
+        let Some(group) = self.groups.get_mut(request) else { return };
+        ids.iter().for_each(|id| _ = group.members.remove(id));
 
         if group.members.is_empty() {
-            self.groups.remove(&watcher.request);
+            self.queue.remove(&group.place);
+            self.groups.remove(request);
         }
     }
 
@@ -205,10 +221,9 @@ impl KeyWatchers {
         let Some(coverage) = watcher.between_groups.take() else { return false };
 
         let wanted_at = if coverage.round == self.round { coverage.more_at } else { Some(Time::ZERO) };
-        let new_group =
-            || WatcherGroup { last_read: Some(LastRead::Decided { round: coverage.round }), ..WatcherGroup::default() };
+        let request = watcher.request.clone();
 
-        let group = self.groups.entry(watcher.request.clone()).or_insert_with(new_group);
+        let group = self.group_for(&request, Some(LastRead::Decided { round: coverage.round }));
         group.members.insert(id);
         group.want_read_at(wanted_at);
 
@@ -231,18 +246,19 @@ impl KeyWatchers {
     }
 
     fn next_due(&self, now: Time) -> Option<&ReadRequest> {
-        let later = self.groups.range((self.last_request.as_ref().map_or(Unbounded, Excluded), Unbounded));
         let is_due = |group: &WatcherGroup| group.due_at(self.round).is_some_and(|due_at| due_at <= now);
 
-        let (request, _) = later.chain(&self.groups).find(|(_, group)| is_due(group))?;
-        Some(request)
+        self.queue.values().find(|request| self.groups.get(request).is_some_and(is_due))
     }
 
     pub(super) fn start_read(&mut self, now: Time) -> Option<StartedRead> {
         let request = self.next_due(now)?.clone();
 
-        self.groups.get_mut(&request)?.wanted_at = None;
-        self.last_request = Some(request.clone());
+        let group = self.groups.get_mut(&request)?;
+        group.wanted_at = None;
+
+        self.queue.remove(&group.place);
+        group.place = push_back(&mut self.queue, &request);
 
         let last_watcher = if guard::holds(Guard::WatchStartsFresh) { self.last_watcher } else { WatcherId(u64::MAX) };
         Some(StartedRead { request, last_watcher })
@@ -278,12 +294,7 @@ impl KeyWatchers {
     }
 
     fn change_cursor(&mut self, request: &ReadRequest, ids: &[WatcherId], cursor: &Cursor, coverage: Coverage) {
-        let Some(group) = self.groups.get_mut(request) else { return };
-        ids.iter().for_each(|id| _ = group.members.remove(id));
-
-        if group.members.is_empty() {
-            self.groups.remove(request);
-        }
+        self.leave_group(request, ids);
 
         for id in ids {
             let Some(watcher) = self.watchers.get_mut(id) else { continue };
@@ -295,4 +306,12 @@ impl KeyWatchers {
             }
         }
     }
+}
+
+/// Returns the request's place.
+fn push_back(queue: &mut BTreeMap<u64, ReadRequest>, request: &ReadRequest) -> u64 {
+    let place = queue.last_key_value().map_or(0, |(last, _)| last + 1);
+    queue.insert(place, request.clone());
+
+    place
 }

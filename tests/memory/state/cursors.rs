@@ -156,3 +156,33 @@ async fn an_invalid_cursor_or_body_is_rejected_and_a_long_cursor_in_a_reply_fail
     assert!(matches!(&event, Some(ReplyEvent::Failed(error)) if error.message.contains("257 bytes")), "{event:?}");
     assert_eq!(replies.cursor(), Some("1"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_whose_cursor_keeps_growing_does_not_starve_another_watcher() {
+    let room = Room::start().await;
+    room.add(1000).await;
+
+    let mut crowd = join_all((0..500).map(|_| room.watch("", "1000"))).await;
+    let mut other = room.client.watch(KEY, "read", r#"{"cursor":1000}"#).await.unwrap();
+    let _ = other.next().await;
+
+    let keep_adding = async {
+        for _ in 0..500 {
+            room.add(1).await;
+            room.ring.advance(MILLISECOND * 20).await;
+        }
+    };
+
+    let wait_for_full_page = async {
+        while !matches!(other.next().await, Some(ReplyEvent::Reply(reply)) if reply.windows(4).any(|text| text == b"true"))
+        {
+        }
+        room.ring.elapsed()
+    };
+
+    let started_at = room.ring.elapsed();
+    let ((), _, served_at) =
+        tokio::join!(keep_adding, join_all(crowd.iter_mut().map(take_entries)), wait_for_full_page);
+
+    assert!(served_at - started_at < SECOND, "{:?}", served_at - started_at);
+}

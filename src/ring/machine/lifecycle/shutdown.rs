@@ -11,7 +11,7 @@ use crate::coord::{CasError, LeaseState, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::{Action, IncarnationOutcome};
 use crate::ring::machine::generation::fencing;
-use crate::ring::machine::partition::{release, replica_set};
+use crate::ring::machine::partition::{grace, release, replica_set};
 use crate::ring::machine::state::{MachineState, Stage};
 use crate::types::guard::{self, Guard};
 use crate::types::{NodeId, NodeName, Time};
@@ -60,7 +60,17 @@ pub(crate) fn drain_permanently(state: &mut MachineState) {
 
 /// When a draining node gives up its lease, unless the drain makes progress first.
 pub(super) fn drain_deadline(state: &MachineState) -> Option<Time> {
-    Some(state.drain_requested_at?.max(state.drain_progress_at) + state.timing.drain_timeout)
+    let timeout = state.timing.drain_timeout;
+    let deadline = state.drain_requested_at?.max(state.drain_progress_at) + timeout;
+
+    // Only now is it worth looking at every partition.
+    if state.now >= deadline
+        && let Some(ended_at) = grace::last_end(state)
+    {
+        return Some(deadline.max(ended_at + timeout));
+    }
+
+    Some(deadline)
 }
 
 /// Leaves once this node owns nothing and has nothing in flight.

@@ -3,21 +3,30 @@
 //! The partition is served meanwhile, and takes no handoff slot, so all partitions of a node can wait at once.
 
 use crate::ring::io::{Action, OpId};
-use crate::ring::machine::state::{Grace, MachineState};
+use crate::ring::machine::state::{Grace, MachineState, PartitionSlot};
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, PartitionId};
+use crate::types::{Epoch, PartitionId, Time};
 
 /// A handoff that keeps failing must not extend a drain for ever.
 const COUNTED_GRACES_MAX: u32 = 3;
 
 /// Whether the handoff of a partition that is due to move must wait. Begins its grace if necessary.
 pub(super) fn delays_handoff(state: &mut MachineState, partition: PartitionId, epoch: Epoch) -> bool {
-    if state.job_grace.is_zero() || !can_finish_jobs(state) || !guard::holds(Guard::JobGrace) {
+    if state.job_grace.is_zero() || !guard::holds(Guard::JobGrace) {
         return false;
     }
 
-    let grace = current(state, partition, epoch).unwrap_or_else(|| begin(state, partition, epoch));
-    state.now < grace.until
+    let grace = current(state, partition, epoch);
+    if can_finish_jobs(state) {
+        let grace = grace.unwrap_or_else(|| begin(state, partition, epoch));
+        return state.now < grace.until;
+    }
+
+    if let Some(grace) = grace.filter(|grace| state.now < grace.until) {
+        end_wait(state, grace.op, partition);
+    }
+
+    false
 }
 
 fn can_finish_jobs(state: &MachineState) -> bool {
@@ -38,25 +47,36 @@ fn begin(state: &mut MachineState, partition: PartitionId, epoch: Epoch) -> Grac
     slot.grace = Some(grace);
     slot.drain_graces = slot.drain_graces.saturating_add(is_draining.into());
 
-    if slot.drain_graces <= COUNTED_GRACES_MAX {
-        state.drain_progress_at = state.drain_progress_at.max(grace.until);
-    }
-
     state.actions.push(Action::BeginGrace { op: grace.op, partition, epoch });
     grace
 }
 
 /// Lets a partition that is not due to move start jobs again.
 pub(super) fn cancel(state: &mut MachineState, partition: PartitionId, epoch: Epoch) {
-    if current(state, partition, epoch).is_some() {
-        state.slots[partition.index()].grace = None;
-        state.actions.push(Action::CancelGrace { partition });
+    if current(state, partition, epoch).is_none() {
+        return;
     }
+
+    if let Some(until) = counted_end(state.slot(partition)) {
+        state.drain_progress_at = state.drain_progress_at.max(until.min(state.now));
+    }
+
+    state.slots[partition.index()].grace = None;
+    state.actions.push(Action::CancelGrace { partition });
 }
 
-/// Ends the wait early.
-pub(crate) fn jobs_ended(state: &mut MachineState, op: OpId, partition: PartitionId) {
+/// The latest end of a grace. A drain's timeout counts from then.
+pub(crate) fn last_end(state: &MachineState) -> Option<Time> {
+    state.identity.partitions.ids().filter_map(|partition| counted_end(state.slot(partition))).max()
+}
+
+fn counted_end(slot: &PartitionSlot) -> Option<Time> {
+    slot.grace.filter(|_| slot.drain_graces <= COUNTED_GRACES_MAX).map(|grace| grace.until)
+}
+
+/// Ends the wait of this grace early. Jobs still do not start.
+pub(crate) fn end_wait(state: &mut MachineState, op: OpId, partition: PartitionId) {
     if let Some(grace) = state.slots[partition.index()].grace.as_mut().filter(|grace| grace.op == op) {
-        grace.until = state.now;
+        grace.until = grace.until.min(state.now);
     }
 }

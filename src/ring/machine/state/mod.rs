@@ -52,7 +52,7 @@ pub(super) struct MachineState {
     pub(super) suspended_at: Option<Time>,
     pub(super) disconnected_at: Option<Time>,
     pub(super) drain_requested_at: Option<Time>,
-    /// When the drain last made progress, or when the last grace that it waits for ends.
+    /// When the drain last made progress.
     pub(super) drain_progress_at: Time,
     /// How long a planned handoff waits for running jobs.
     pub(super) job_grace: Duration,

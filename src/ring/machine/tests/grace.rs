@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::handoff::owning;
-use super::harness::{Harness, id, name, plan};
+use super::harness::{Harness, id, name, plan, timing};
 use crate::ring::io::Input;
 use crate::types::PartitionId;
 
@@ -62,5 +62,23 @@ fn the_wait_ends_when_the_worker_is_down_or_the_log_fails() {
         let mut harness = waiting();
 
         assert_eq!(harness.feed(problem(BTreeSet::from([name("n1")]))), ["park 0 e4"]);
+    }
+}
+
+#[test]
+fn only_the_time_that_jobs_really_take_extends_a_drain() {
+    let timeout_ms = u64::try_from(timing().drain_timeout.as_millis()).unwrap();
+
+    for have_ended in [false, true] {
+        let mut harness = waiting();
+        harness.feed(Input::Drain);
+
+        if have_ended {
+            harness.feed(jobs_ended(&harness));
+            harness.feed(Input::JobGrace(Duration::ZERO));
+        }
+
+        let actions = harness.heartbeat_until(harness.now_ms + timeout_ms + 1000);
+        assert_eq!(actions.iter().any(|action| action == "gate closed"), have_ended, "{actions:?}");
     }
 }

@@ -1,8 +1,9 @@
 //! Jobs through a deploy, and jobs that kill their node.
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
+use super::fixture::{PATIENT, SCRIPTED, StatefulRing, signal_worker};
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
 use crate::workers::fixture::{LIMIT, get, shows, until};
@@ -86,6 +87,22 @@ async fn a_drain_interrupts_a_job_after_the_grace_and_logs_that() {
     ring.node(nodes.owner).drain(LIMIT).await;
     assert!(ring.node(nodes.owner).log().contains("interrupting running jobs"));
 
+    let_jobs_end(&ring, "go");
+    assert_eq!(ring.result_turn(nodes.other, "a").await["result"]["attempt"], 1);
+}
+
+#[tokio::test]
+async fn a_signal_that_stops_the_worker_with_its_sidecar_costs_no_attempt() {
+    let (ring, nodes) = StatefulRing::start_pair(&format!("{PATIENT} --supervise false"), SCRIPTED).await;
+    ring.start_job(nodes.other, "a", json!({ "body": { "wait for": "go" }, "attempts": 1 })).await;
+    until("the job runs", || runs_of(&ring, "a") == 1).await;
+
+    let owner = ring.node(nodes.owner);
+    owner.sigterm();
+    owner.wait_log("waiting for running jobs", LIMIT).await;
+    signal_worker(owner, Signal::TERM);
+
+    until("the job runs again", || runs_of(&ring, "a") == 2).await;
     let_jobs_end(&ring, "go");
     assert_eq!(ring.result_turn(nodes.other, "a").await["result"]["attempt"], 1);
 }

@@ -21,6 +21,7 @@ tests_from!(
     [
         this_version_continues_the_jobs_in_the_releases_data_directory,
         the_release_continues_the_jobs_in_this_versions_data_directory,
+        the_release_reads_a_log_with_the_crash_notes_of_this_version,
         this_version_continues_the_jobs_in_the_releases_export,
         the_release_continues_the_jobs_in_this_versions_export,
         a_rolling_upgrade_and_rollback_loses_no_job_and_repeats_no_result,
@@ -170,6 +171,25 @@ async fn recover(writer: &Path, reader: &Path) {
     fixture.accept_pending().await;
     in_snapshot.assert_each_result_arrives_once(&node).await;
     in_log.assert_each_result_arrives_once(&node).await;
+}
+
+async fn the_release_reads_a_log_with_the_crash_notes_of_this_version(release: Release) {
+    let fixture = StatefulFixture::with_handler(respond).await;
+    let flags = format!("--partitions 2 --lease 6s --data-dir {}", fixture.path("w1"));
+
+    let node = fixture.start(Path::new(PROGRAM), &flags).await;
+    let jobs = PendingJobs::create(&fixture, &node, "noted").await;
+    node.kill9();
+
+    let node = fixture.start(Path::new(PROGRAM), &flags).await;
+    jobs.assert_pending(&node).await;
+    node.kill9();
+
+    let node = fixture.start(&release.program(), &flags).await;
+    jobs.assert_pending(&node).await;
+
+    fixture.accept_pending().await;
+    jobs.assert_each_result_arrives_once(&node).await;
 }
 
 async fn this_version_continues_the_jobs_in_the_releases_export(release: Release) {

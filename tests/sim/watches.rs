@@ -36,7 +36,7 @@ const PROMPT: &str = "watchers follow a new owner at once";
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
 const CAUGHT: [(Guard, u64, &str); 3] = [
-    (Guard::WatchAfterCommit, 3, COMMITTED),
+    (Guard::WatchAfterCommit, 6, COMMITTED),
     (Guard::WatchStartsFresh, 6, IN_ORDER),
     (Guard::WatchFollowsOwner, 0, PROMPT),
 ];

@@ -44,9 +44,9 @@ const WORK_PER_SEED_MIN: Work = Work { replies: 30, sends: 5, jobs: 2, deadlines
 const CAUGHT: [(Guard, u64, &str); 6] = [
     (Guard::LeaverStaysEligible, 3, "the ring recovers"),
     (Guard::SecondAnswer, 6, "an acknowledged turn is never lost"),
-    (Guard::UnconfirmedLeaves, 21, "an acknowledged turn is never lost"),
+    (Guard::UnconfirmedLeaves, 162, "an acknowledged turn is never lost"),
     (Guard::SavedBeforeJoining, 5, "the ring recovers"),
-    (Guard::FallbackBeforeSync, 119, "the ring recovers"),
+    (Guard::FallbackBeforeSync, 199, "the ring recovers"),
     (Guard::RebootedGivesWay, 11, "no deadline is early"),
 ];
 

@@ -39,7 +39,7 @@ const CAUGHT: [(Guard, u64, &str); 8] = [
     (Guard::SendsInOrder, 39, EXACTLY_ONCE),
     (Guard::SendAfterSync, 1, EXACTLY_ONCE),
     (Guard::SendMarks, 0, EXACTLY_ONCE),
-    (Guard::AckAfterSync, 29, EXACTLY_ONCE),
+    (Guard::AckAfterSync, 49, EXACTLY_ONCE),
     (Guard::ExportHolds, 1, EXPORT_FINISHES),
     (Guard::ImportPauses, 1, EXACTLY_ONCE),
     (Guard::ImportOnce, 0, EXACTLY_ONCE),

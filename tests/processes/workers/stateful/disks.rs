@@ -254,7 +254,10 @@ async fn a_full_disk_keeps_its_logs_and_is_complete_again_once_it_has_space() {
 
     disks.disks["w1"].fill();
     disks.write_large_states(1, "last").await;
-    disks.ring.billing.wait_for_line("alerts", ".log: No space left on device").await;
+
+    // The alert has the latest error, which may already be that of a snapshot.
+    disks.ring.node("w1").wait_log("paused until a retry succeeds error=No space left on device", LIMIT).await;
+    disks.wait_for_alert("w1", "keep-failing", true).await;
     assert!(logs.iter().all(|(name, bytes)| read_logs(&disks).get(name) >= Some(bytes)), "{logs:?}");
 
     disks.set_fault("w1", "failing-snapshot", false);

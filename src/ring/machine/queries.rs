@@ -7,7 +7,7 @@ use super::Machine;
 use super::coordinator::{crash_loops, failure_detector, gc, reservations};
 use super::generation::fencing;
 use super::initial_sync;
-use super::partition::{refill, successor, takeover};
+use super::partition::{grace, refill, successor, takeover};
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
 use crate::coord::{ClaimState, LeaseState, Member, MemberState, PlanRecord, Revision, RingConfig, WatchScope};
 use crate::ring::io::RefillRequest;
@@ -168,7 +168,8 @@ impl Machine {
         successor::is_declined(&self.state, partition)
     }
 
-    /// The number of partitions owned here that the plan assigns to other nodes, unless those have no room for them.
+    /// The number of partitions owned here that the plan assigns to other nodes, unless those have no room for them, or
+    /// the move is only waiting for jobs.
     pub(crate) fn pending_handoffs(&self) -> usize {
         let state = &self.state;
         let is_owned = |partition: &PartitionId| state.view.holder(*partition).is_some_and(|id| state.is_me(id));
@@ -177,7 +178,9 @@ impl Machine {
         };
 
         let due = state.slots.active().filter(is_planned_elsewhere).filter(is_owned);
-        due.filter(|partition| !successor::is_declined(state, *partition)).count()
+        let is_excused = |partition| successor::is_declined(state, partition) || grace::is_only_delay(state, partition);
+
+        due.filter(|partition| !is_excused(*partition)).count()
     }
 
     /// The node that the plan assigns the partition to.

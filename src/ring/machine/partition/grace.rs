@@ -65,6 +65,13 @@ pub(super) fn cancel(state: &mut MachineState, partition: PartitionId, epoch: Ep
     state.actions.push(Action::CancelGrace { partition });
 }
 
+/// Whether the partition is waiting for its jobs, and no earlier handoff of it has failed.
+pub(crate) fn is_only_delay(state: &MachineState, partition: PartitionId) -> bool {
+    let slot = state.slot(partition);
+
+    slot.move_failures == 0 && slot.grace.is_some_and(|grace| state.now < grace.until)
+}
+
 /// The latest end of a grace. A drain's timeout counts from then.
 pub(crate) fn last_end(state: &MachineState) -> Option<Time> {
     state.identity.partitions.ids().filter_map(|partition| counted_end(state.slot(partition))).max()

@@ -57,6 +57,21 @@ fn a_failed_move_starts_jobs_again() {
 }
 
 #[test]
+fn a_move_that_waits_for_jobs_counts_as_stuck_only_after_a_failure() {
+    let mut harness = waiting();
+    assert_eq!(harness.machine.pending_handoffs(), 0);
+
+    harness.feed(jobs_ended(&harness));
+    assert_eq!(harness.machine.pending_handoffs(), 1);
+
+    harness.feed(Input::Pressure { partition: PARTITION });
+    harness.machine.state.slots[PARTITION.index()].move_retry_at = harness.machine.state.now;
+
+    assert_eq!(plan_for(&mut harness, 3, "n2"), ["grace 0 e4"]);
+    assert_eq!(harness.machine.pending_handoffs(), 1);
+}
+
+#[test]
 fn the_wait_ends_when_the_worker_is_down_or_the_log_fails() {
     for problem in [Input::UnableToServe, Input::FailingLogs] {
         let mut harness = waiting();

@@ -67,6 +67,7 @@ paths:
     post:
       operationId: message
       summary: Handle a message of the consumed stream
+      description: With messages_per_turn in the health response, the body is a MessageListTurn instead
       requestBody:
         required: true
         content: { application/json: { schema: { $ref: "#/components/schemas/MessageTurn" } } }
@@ -77,6 +78,7 @@ paths:
     post:
       operationId: messages
       summary: Handle a batch of messages, if the health response asks for batches
+      description: With messages_per_turn in the health response, each item is a MessageListTurn instead
       requestBody:
         required: true
         content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/MessageTurn" } } } }
@@ -107,6 +109,11 @@ components:
           type: [string, "null"]
           description: Set this to "required", so that a job succeeds only if its response has a result
         batch: { type: [integer, "null"], description: The largest batch of messages that the worker takes }
+        messages_per_turn:
+          type: [integer, "null"]
+          minimum: 1
+          maximum: 1000
+          description: Asks for a list of up to this many of a key's messages in each turn. Needs release 0.8
         nulls:
           type: string
           enum: [ignore]
@@ -207,6 +214,29 @@ components:
             sequence: { type: integer, format: int64 }
             timestamp: { type: string, format: date-time }
             headers: { type: object, additionalProperties: { type: string } }
+
+    MessageListTurn:
+      allOf:
+        - $ref: "#/components/schemas/Turn"
+        - type: object
+          required: [messages]
+          properties:
+            messages:
+              type: array
+              items: { $ref: "#/components/schemas/ListedMessage" }
+              description: The key's next messages, in stream order. There is at least one
+
+    ListedMessage:
+      type: object
+      required: [id, subject, sequence, timestamp, headers]
+      properties:
+        id: { type: string, description: "The same if the message is handled again, unlike the turn's" }
+        body: { description: "Any JSON, or null if the message was empty" }
+        body_base64: { type: string, description: "Replaces body, if that is not JSON" }
+        subject: { type: string }
+        sequence: { type: integer, format: int64 }
+        timestamp: { type: string, format: date-time }
+        headers: { type: object, additionalProperties: { type: string } }
 
     TurnResult:
       type: object

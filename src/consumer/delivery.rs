@@ -2,6 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::batch::BATCH_FAILED;
 use super::checkpoint::LaneId;
 use super::context::{ConsumerContext, PartitionContext};
+use super::group;
 use super::handler::StreamMessage;
 use super::jetstream::lookup::MessageLookup;
 use super::key::{KEY_MAX_BYTES, MessageKey};
@@ -27,7 +29,7 @@ use crate::types::{AttemptRecord, Backoff, ErrorCode, lazy_timeout};
 
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
-/// A worker may be unavailable for one key only, which must not hold back the rest of its batch for ever.
+/// A worker may be unavailable for one key only, which must not hold back the rest of its batch or group for ever.
 const BATCHED_ATTEMPTS_MAX: u32 = 3;
 const REASON_MAX_CHARS: usize = 200;
 const KEY_MAX_CHARS: usize = 128;
@@ -65,6 +67,8 @@ pub(super) async fn handle_until(partition: &PartitionContext, stop: &Cancellati
 /// Finishes the message in the scheduler, unless `stop` comes first. A call that has begun is not interrupted.
 async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: LaneId, mut message: StreamMessage) {
     let mut failures = FailureHistory::default();
+    let mut last_sequence = message.sequence;
+
     loop {
         let Some(permit) = acquire_turn(partition, stop, &message).await else { return };
 
@@ -75,7 +79,8 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
 
         message.attempt = message.attempt.saturating_add(1);
         let started_at = partition.consumer.clock.now();
-        let mut result = call_handler(partition, &message).await;
+        let group = group::collect(partition, lane, &message);
+        let mut result = call_handler(partition, &message, group.as_ref()).await;
 
         if let Err(error) = &result
             && is_batch_failure(error)
@@ -90,6 +95,24 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
             continue;
         }
 
+        if let Some((group, error)) = group.as_deref().zip(result.as_ref().err())
+            && guard::holds(Guard::FailedTurnSplits)
+        {
+            let has_failed = !error.is::<HeldUp>() && !is_retryable(error);
+
+            if has_failed || message.attempt >= BATCHED_ATTEMPTS_MAX {
+                group::split(partition, lane, &mut message, group);
+            }
+
+            if has_failed {
+                partition.warn("a turn of several messages failed; repeating them one per turn", &error.to_string());
+                partition.consumer.record_batch_failure(started_at);
+
+                message.attempt -= 1;
+                continue;
+            }
+        }
+
         if let Some(held_up) = result.as_ref().err().and_then(|error| error.downcast_ref::<HeldUp>()) {
             drop(permit);
             Box::pin(wait_for_room(partition, stop, lane, &message, held_up)).await;
@@ -101,9 +124,13 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
             result = Err(ServiceError::new(ErrorCode::Overloaded, reason).into());
         }
 
-        let Err(error) = result else {
-            partition.consumer.handled.fetch_add(1, Ordering::Relaxed);
-            break;
+        let error = match result {
+            Ok(count) => {
+                partition.consumer.handled.fetch_add(count as u64, Ordering::Relaxed);
+                last_sequence = group.map_or(last_sequence, |group| group[count - 1].sequence);
+                break;
+            }
+            Err(error) => error,
         };
 
         if failures.attempts.failures == 0 {
@@ -117,9 +144,10 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
 
         let is_suspect = failures.counted > 0 || message.attempt >= BATCHED_ATTEMPTS_MAX;
         message.needs_own_request |= is_suspect && guard::holds(Guard::FailedBatchSplits);
+        message.needs_own_turn |= is_suspect && guard::holds(Guard::FailedTurnSplits);
     }
 
-    partition.progress().scheduler.finish(lane);
+    partition.progress().scheduler.finish_through(lane, last_sequence);
     partition.advanced.notify_one();
 }
 
@@ -145,6 +173,10 @@ fn blockage_of(lane: LaneId, message: &StreamMessage, error: String) -> BlockedM
 
 fn is_batch_failure(error: &BoxError) -> bool {
     error.downcast_ref::<ServiceError>().is_some_and(|error| error.code == BATCH_FAILED)
+}
+
+fn is_retryable(error: &BoxError) -> bool {
+    error.downcast_ref().is_some_and(ServiceError::is_retryable)
 }
 
 /// Waits until the node may run another handler and the grant is current. Returns `None` once `stop` is cancelled.
@@ -175,27 +207,35 @@ async fn acquire_turn<'a>(
     (!stop.is_cancelled()).then_some(permit)
 }
 
-async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> Result<(), BoxError> {
-    let settings = &partition.consumer.settings;
+/// Returns the number of messages that were handled. `group` starts with `message`.
+async fn call_handler(
+    partition: &PartitionContext,
+    message: &StreamMessage,
+    group: Option<&Arc<[StreamMessage]>>,
+) -> Result<usize, BoxError> {
+    let ConsumerContext { settings, handler, positions, .. } = &*partition.consumer;
 
     if message.key.is_empty() {
         let source = settings.key.as_ref().unwrap_or(&MessageKey::Subject);
         return Err(format!("the message has no key of 1 to {KEY_MAX_BYTES} bytes in {source}").into());
     }
 
+    // A group belongs to the trace of no single message.
+    let headers = if group.is_some() { &[][..] } else { &message.headers };
     let header = |name: &str| -> Vec<&str> {
-        message
-            .headers
-            .iter()
-            .filter(|(other, _)| other.eq_ignore_ascii_case(name))
-            .map(|(_, value)| &**value)
-            .collect()
+        headers.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| &**value).collect()
+    };
+
+    let handle = async {
+        match positions.as_ref().zip(group) {
+            Some((store, group)) => store.handle_group(&partition.grant, Arc::clone(group)).await,
+            None => handler.handle(&partition.grant, message).await.map(|()| 1),
+        }
     };
 
     let span = Span::for_request(|| format!("process {}", settings.stream), header);
     let trace = span.context().or_else(|| parse_traceparent(header(TRACE_HEADER).first()?));
-    let call =
-        AssertUnwindSafe(with_trace_context(trace, partition.consumer.handler.handle(&partition.grant, message)));
+    let call = AssertUnwindSafe(with_trace_context(trace, handle));
 
     let result = match lazy_timeout(settings.attempt_timeout(), pin!(call.catch_unwind())).await {
         Some(Ok(result)) => result,
@@ -220,7 +260,7 @@ async fn handle_failure(
     consumer.failures.fetch_add(1, Ordering::Relaxed);
 
     // A write that was fenced, or a timeout while this process was frozen, says nothing about the message.
-    let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
+    let counts = partition.grant.is_current() && !is_retryable(&error);
     failures.counted = failures.counted.saturating_add(counts.into());
 
     let max_attempts = if message.key.is_empty() || error.is::<AlreadyFailed>() { 1 } else { settings.max_attempts };

@@ -27,6 +27,8 @@ pub struct StreamMessage {
     pub payload: Bytes,
     /// Keeps it out of batches, after a failure that it may have caused.
     pub(crate) needs_own_request: bool,
+    /// Keeps it from sharing a turn, for the same reason.
+    pub(crate) needs_own_turn: bool,
 }
 
 impl StreamMessage {

@@ -31,6 +31,7 @@
 //! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
 //!   calls the handler, with retries, and `congestion` limits those calls. One that keeps failing goes to the dead
 //!   `letters`. Their shared state is in `context`. A sidecar's handler can send several messages in a `batch`.
+//!   With state, a key's messages can share a turn, as a `group`.
 //! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions'
 //!   `tasks` from the ring's hooks. `in_memory` starts one in the simulation.
 //! - `monitor` watches the streams and the node's progress, and keeps the `notes` on missed messages and blocked keys
@@ -43,6 +44,7 @@ mod congestion;
 mod context;
 mod delivery;
 mod error;
+mod group;
 mod handler;
 #[cfg(feature = "testing")]
 pub(crate) mod in_memory;
@@ -63,15 +65,19 @@ mod service;
 mod startup;
 mod tasks;
 
-#[cfg(feature = "cli")]
-pub(crate) use batch::batcher::{BatchItem, BatchOutcome, Batcher, batch_failure};
 #[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
 #[doc(hidden)]
 pub use batch::simulated::SimulatedBatcher;
+#[cfg(feature = "cli")]
+pub(crate) use batch::{
+    batcher::{BatchItem, BatchOutcome, Batcher, batch_failure},
+    size::BATCH_MAX_BYTES,
+};
 pub use builder::Consumer;
 pub(crate) use checkpoint::{LaneId, lane_of};
 pub(crate) use context::NodeAccess;
 pub use error::ConsumerError;
+pub(crate) use group::{GroupHandler, MESSAGES_PER_TURN_MAX, count_fitting};
 pub use handler::{Handler, StreamMessage};
 pub(crate) use jetstream::fitness::{Severity, StreamRole, flaws_of};
 pub(crate) use jetstream::stream::{StreamInfo, streams_storing};

@@ -178,6 +178,27 @@ impl<T> Scheduler<T> {
         self.ready.pop_front()
     }
 
+    /// The messages behind the lane's running one, in order.
+    pub(super) fn waiting(&self, id: LaneId) -> impl Iterator<Item = &T> + Clone {
+        self.lanes.get(&id).into_iter().flat_map(|lane| &lane.waiting).map(|(_, message)| message)
+    }
+
+    pub(super) fn waiting_mut(&mut self, id: LaneId) -> impl Iterator<Item = &mut T> {
+        self.lanes.get_mut(&id).into_iter().flat_map(|lane| &mut lane.waiting).map(|(_, message)| message)
+    }
+
+    /// Like `finish`, if the lane's waiting messages up to `sequence` have finished together with the running one.
+    pub(super) fn finish_through(&mut self, id: LaneId, sequence: u64) {
+        if let Some(lane) = self.lanes.get_mut(&id) {
+            let count = lane.waiting.partition_point(|(unfinished, _)| unfinished.sequence <= sequence);
+
+            self.messages -= count;
+            self.bytes -= lane.waiting.drain(..count).map(|(unfinished, _)| unfinished.bytes).sum::<usize>();
+        }
+
+        self.finish(id);
+    }
+
     /// Records that the lane's running message is finished.
     pub(super) fn finish(&mut self, id: LaneId) {
         let Some(lane) = self.lanes.get_mut(&id) else { return };
@@ -404,6 +425,21 @@ mod tests {
             stream.sort_by_key(|(_, lane)| *lane);
             assert_eq!(finished, stream, "seed {seed}");
         }
+    }
+
+    #[test]
+    fn messages_that_finish_together_leave_the_buffer_and_advance_their_lane() {
+        let mut scheduler = Scheduler::new(&Checkpoint::default());
+        (1..=6).for_each(|sequence| scheduler.push(sequence % 2, sequence, 1, sequence));
+        assert_eq!([scheduler.next_ready(), scheduler.next_ready()], [Some((1, 1)), Some((0, 2))]);
+        assert_eq!(Vec::from_iter(scheduler.waiting(1)), [&3, &5]);
+
+        scheduler.finish_through(1, 3);
+        scheduler.finish_through(0, 6);
+
+        assert_eq!([scheduler.next_ready(), scheduler.next_ready()], [Some((1, 5)), None]);
+        assert_eq!((scheduler.backlog(), scheduler.weight(), scheduler.busy_lanes), (1, weight_of(1), 1));
+        assert_eq!(scheduler.checkpoint(), Checkpoint::new(6, [(1, 4)].into_iter()));
     }
 
     #[test]

@@ -108,6 +108,9 @@ pub(crate) trait KeyQueueHooks: Sync {
     /// Whether the response waits for an event on purpose, so that its time is no latency.
     fn is_long_poll(&self, operation: &str) -> bool;
 
+    /// Whether the caller waits for the write-ahead log itself, before anyone can see the outcome.
+    fn defers_log_wait(&self, operation: &str) -> bool;
+
     /// Whether the request is a first attempt, and certainly has not been executed under its request ID.
     fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool;
 

@@ -89,6 +89,12 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Replaces `logged` for a response that nobody sees. `None` while the log keeps up with the changes.
+    #[doc(hidden)]
+    fn backlog_logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.logged()
+    }
+
     /// Whether responses may have to wait for `logged`.
     #[doc(hidden)]
     fn has_write_ahead_log(&self) -> bool {

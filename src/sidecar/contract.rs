@@ -116,6 +116,9 @@ pub(super) struct WorkerDescription {
     /// Checked only if the node consumes.
     #[serde(default)]
     pub(super) batch: Value,
+    /// Only for a stateful worker.
+    #[serde(default)]
+    messages_per_turn: Value,
 }
 
 impl WorkerDescription {
@@ -137,6 +140,8 @@ impl WorkerDescription {
             r#""hooks" must list both "snapshot" and "restore", or neither"#.to_owned()
         } else if consumes && !has(WorkerHook::Message) {
             r#"--consume needs "message" in "hooks""#.to_owned()
+        } else if consumes && !parsed.messages_per_turn.is_null() {
+            r#""messages_per_turn" needs --state; add that flag, or use "batch" instead"#.to_owned()
         } else {
             return Ok(parsed);
         })
@@ -283,6 +288,7 @@ mod tests {
             (r#"{"hooks":[],"operations":["a.b"]}"#, "invalid operation 'a.b'"),
             (r#"{"hooks":[],"operations":["stats"]}"#, "invalid operation 'stats'"),
             (r#"{"hooks":[]}"#, "--consume needs"),
+            (r#"{"hooks":["message"],"messages_per_turn":9}"#, "needs --state"),
         ] {
             let error = WorkerDescription::parse(body.as_bytes(), true).unwrap_err();
             assert!(error.contains(cause), "{body}: {error}");

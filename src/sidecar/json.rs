@@ -29,7 +29,7 @@ fn push_name(json: &mut Vec<u8>, name: &str) {
 }
 
 /// For a string that never needs escaping, which saves a pass over it.
-fn push_plain_text(json: &mut Vec<u8>, name: &str, text: impl Display) -> Result<(), serde_json::Error> {
+pub(super) fn push_plain_text(json: &mut Vec<u8>, name: &str, text: impl Display) -> Result<(), serde_json::Error> {
     push_name(json, name);
     write!(json, "\"{text}\",").map_err(serde_json::Error::io)
 }

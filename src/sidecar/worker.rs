@@ -93,7 +93,7 @@ impl Worker {
         let anonymous =
             || misconfigured(&format!("{NO_INSTANCE_HEADER}; add it, or use --state for a stateful worker"));
         let id = instance_id(response.headers()).ok_or_else(anonymous)?.to_vec();
-        let WorkerDescription { operations, hooks, batch } =
+        let WorkerDescription { operations, hooks, batch, .. } =
             WorkerDescription::parse(response.body(), self.consumes).map_err(|reason| misconfigured(&reason))?;
         let batch_size = if self.consumes { declared_batch_size(&batch) } else { Ok(0) };
         let batch_size = batch_size.map_err(|reason| misconfigured(&reason))?;

@@ -25,7 +25,7 @@ use super::turns::store::StateStore;
 use super::turns::subjects::PublishRules;
 use super::watch::owner::wait_permits;
 use crate::connect::StreamClient;
-use crate::consumer::{ConsumerError, NodeAccess, StreamOptions, is_subject_pattern};
+use crate::consumer::{ConsumerError, MESSAGES_PER_TURN_MAX, NodeAccess, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
 use crate::rpc::subject;
 use crate::types::{Clock, NodeName, PartitionCount, RandomSource, RingName, run_catching_panic};
@@ -207,6 +207,14 @@ impl<H: StateHandler> Stateful<H> {
     /// failure of all of them can lose the last second of acknowledged calls. It needs a data directory.
     pub fn sync(mut self, sync: bool) -> Self {
         self.settings.sync = sync;
+        self
+    }
+
+    /// Lets up to this many waiting stream messages of a key share a turn, from 1 to 1,000; one by default. A backlog
+    /// then stores each key's state once for many messages. No message is delayed to fill a turn, and a turn takes
+    /// fewer if they exceed about 96 KiB. See [`StateHandler::messages`].
+    pub fn messages_per_turn(mut self, messages: usize) -> Self {
+        self.handler.messages_per_turn = Some(messages);
         self
     }
 
@@ -448,6 +456,12 @@ impl StateSettings {
             job_limits.by_operation.keys().find(|operation| check_job_operation(operation).is_err())
         {
             return invalid("job operation", format!("'{operation}'"), "up to 64 letters, digits, '-' and '_'");
+        }
+
+        if let Some(messages) = handler.messages_per_turn()
+            && !(1..=MESSAGES_PER_TURN_MAX).contains(&messages)
+        {
+            return invalid("messages per turn", messages.to_string(), "1 to 1000");
         }
 
         if self.sync && !has_data_dir {

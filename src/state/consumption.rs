@@ -1,10 +1,11 @@
-//! Connects a stream consumer to the state. Each message becomes a call to its key, and the position a row.
+//! Connects a stream consumer to the state. Messages become calls to their keys, and the position a row.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::api::handler::RawHandler;
 use super::data::rows::{MarkRow, Row};
 use super::partition::durability::{CommitRule, check_replicas, commit_wait};
 use super::partition::held::MessageTicket;
@@ -12,8 +13,8 @@ use super::protocol::operation::InternalOperation;
 use super::service::StateService;
 use super::turns::store::StateStore;
 use crate::consumer::{
-    AlreadyFailed, ConsumerError, Handler, HeldUp, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream, PositionStore,
-    StreamMessage, StreamOptions, StreamOrigin, StreamPosition,
+    AlreadyFailed, ConsumerError, GroupHandler, Handler, HeldUp, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream,
+    PositionStore, StreamMessage, StreamOptions, StreamOrigin, StreamPosition,
 };
 use crate::node::WeakRing;
 use crate::service::{BoxError, Grant, ServiceError};
@@ -21,6 +22,7 @@ use crate::types::ErrorCode;
 
 struct StateConsumer {
     store: Arc<StateStore>,
+    handler: Arc<dyn RawHandler>,
     ring: Arc<OnceLock<WeakRing>>,
     /// Covers the wait for the key, and the turn.
     timeout: Duration,
@@ -39,7 +41,8 @@ pub(super) async fn open_stream(
     options.timeout_margin = timeout;
 
     let store = Arc::clone(&service.executor.store);
-    let consumer = Arc::new(StateConsumer { store, ring: Arc::clone(&service.executor.ring), timeout });
+    let handler = Arc::clone(&service.executor.handler);
+    let consumer = Arc::new(StateConsumer { store, handler, ring: Arc::clone(&service.executor.ring), timeout });
     let stream = OpenedStream::open(options, Box::new(Arc::clone(&consumer)), Some(consumer), access).await?;
     let _ = service.consumer.set(Arc::clone(&stream.tasks));
 
@@ -61,17 +64,34 @@ impl Drop for OfferedMessage<'_> {
 
 #[async_trait]
 impl Handler for StateConsumer {
-    /// The call carries only a ticket. If the ring forwards it to the next owner, it therefore does nothing there.
     async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+        self.handle_group(grant, Arc::new([message.clone()])).await.map(drop)
+    }
+}
+
+#[async_trait]
+impl GroupHandler for StateConsumer {
+    fn messages_per_turn(&self) -> usize {
+        self.handler.messages_per_turn().unwrap_or(1)
+    }
+
+    /// The call carries only a ticket. If the ring forwards it to the next owner, it therefore does nothing there.
+    async fn handle_group(&self, grant: &Grant, messages: Arc<[StreamMessage]>) -> Result<usize, BoxError> {
         let ring = self.ring.get().and_then(WeakRing::upgrade);
         let ring = ring.ok_or_else(|| ServiceError::new(ErrorCode::Unavailable, "the node is starting or leaving"))?;
 
-        if self.store.owned(grant)?.dead_letter_mark(message).is_some() {
-            return Err(AlreadyFailed.into());
+        let message = &messages[0];
+        let ticket = MessageTicket { epoch: grant.epoch(), sequence: message.sequence, attempt: message.attempt };
+
+        {
+            let mut held = self.store.owned(grant)?;
+            if held.dead_letter_mark(message).is_some() {
+                return Err(AlreadyFailed.into());
+            }
+
+            held.offer(ticket, Arc::clone(&messages));
         }
 
-        let ticket = MessageTicket { epoch: grant.epoch(), sequence: message.sequence, attempt: message.attempt };
-        self.store.owned(grant)?.offer(ticket, Arc::new(message.clone()));
         let _offered = OfferedMessage { store: &self.store, grant, ticket };
 
         let call = ring.call(&message.key, InternalOperation::Message.name(), postcard::to_stdvec(&ticket)?);
@@ -86,11 +106,17 @@ impl Handler for StateConsumer {
         }
 
         held.held_up_messages.remove(&*message.key);
-        let Err(error) = result else { return Ok(()) };
 
         // A call can fail after its turn was applied.
-        held.check_owner(grant)?;
-        if held.mark_for(message).is_none() { Ok(()) } else { Err(ServiceError::from(error).into()) }
+        if let Err(error) = result {
+            held.check_owner(grant)?;
+
+            if held.mark_for(message).is_some() {
+                return Err(ServiceError::from(error).into());
+            }
+        }
+
+        Ok(1 + held.count_applied(&messages[1..]))
     }
 }
 
@@ -133,6 +159,11 @@ impl StateConsumer {
     async fn commit_row(&self, grant: &Grant, row: Row, rule: CommitRule) -> Result<(), ServiceError> {
         check_replicas(grant, CommitRule::Replicated)?;
         let version = self.store.commit_rows(grant, vec![row])?;
+
+        // The turns of the messages have not waited for this node's own log.
+        if let Some(logged) = grant.log().and_then(|log| log.logged()) {
+            logged.await;
+        }
 
         match commit_wait(grant, rule, version, false) {
             Some(committed) => committed.await,

@@ -84,6 +84,7 @@ pub use watch::hub::ReplyStream;
 pub(crate) use self::{
     api::handler::{RawHandler, TurnError, TurnEvent, TurnInput, TurnOutput},
     api::job_limits::JobLimits,
+    api::messages::TurnMessages,
     api::turn::{RequestedSend, TimerUpdate, TurnEffects, Update},
     backup::plan::{FileSummary, ImportPlan},
     backup::{client::StateBackupClient, cut::RingCut, export::ExportResponse, export::StateCensus},

@@ -317,6 +317,10 @@ impl KeyQueueHooks for StateService {
         InternalOperation::named(operation).is_some_and(|internal| internal.access() == KeyAccess::LongPoll)
     }
 
+    fn defers_log_wait(&self, operation: &str) -> bool {
+        operation == InternalOperation::Message.name()
+    }
+
     fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool {
         let is_first_attempt = |dedup: &DedupInfo| !dedup.again && request.form == Form::Native;
         let Some(dedup) = request.once.filter(is_first_attempt) else { return false };

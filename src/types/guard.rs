@@ -484,6 +484,10 @@ guards! {
     ///
     /// Without it: healthy messages become dead letters with a poisonous one.
     FailedBatchSplits = "failed-batch-splits",
+    /// A failed turn of several messages counts against none, and each then gets its own turn (`consumer::delivery`).
+    ///
+    /// Without it: healthy messages become dead letters before a poisonous one.
+    FailedTurnSplits = "failed-turn-splits",
     /// A member that leaves an in-sync set which is then too small remains eligible
     /// (`ring::machine::partition::eligibility`).
     ///

@@ -72,6 +72,7 @@ mod selection;
 mod servers;
 mod sqlite_stores;
 mod stateful_members;
+mod stateful_messages;
 mod streams;
 mod tokens;
 mod traces;

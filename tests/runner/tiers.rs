@@ -88,6 +88,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::sidecar::",
     "processes::workers::stateful::backup::",
     "processes::workers::stateful::batches::only_the_item_",
+    "processes::workers::stateful::message_lists::only_the_message_",
     "processes::workers::stateful::capacity::scaling::",
     "processes::workers::stateful::contract::a_stream_that_could_",
     "processes::workers::stateful::job_interruptions::",

@@ -181,6 +181,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::WatchFollowsOwner, ByWatches),
     (Guard::FailedBatchRepeats, ByStreams),
     (Guard::FailedBatchSplits, ByStreams),
+    (Guard::FailedTurnSplits, ByStreams),
     (Guard::LeaverStaysEligible, ByDisks),
     (Guard::SecondAnswer, ByDisks),
     (Guard::UnconfirmedLeaves, ByDisks),

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The *weight* of an attempt is its share of a request, in these units. It is also the largest batch.
 pub(in crate::consumer) const REQUEST_WEIGHT: usize = 1000;
 /// `express.json()` accepts 100 kB by default.
-pub(super) const BATCH_MAX_BYTES: usize = 96 * 1024;
+pub(crate) const BATCH_MAX_BYTES: usize = 96 * 1024;
 /// With state, each attempt is a running request of the node, and must leave room for calls.
 const ATTEMPTS_MAX: usize = 2048;
 /// This many successes raise the limit by one.

@@ -5,12 +5,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::origin::StreamOrigin;
 use super::position::StreamPosition;
+use crate::consumer::group::GroupHandler;
 use crate::consumer::handler::StreamMessage;
 use crate::service::{Grant, ServiceError};
 
 /// Keeps each partition's position together with the effects of its messages, so that both roll back together.
 #[async_trait]
-pub(crate) trait PositionStore: Send + Sync + 'static {
+pub(crate) trait PositionStore: GroupHandler {
     fn load(&self, grant: &Grant) -> Result<StreamPosition, ServiceError>;
 
     /// Stores the position after the effects so far, and waits until it would survive a failover.

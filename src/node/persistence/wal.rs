@@ -64,8 +64,9 @@ pub(super) const RECORD_HEAD_BYTES: usize = 12;
 const WARNING_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 /// Drift between the wall clock and the boot clock beyond which the wall clock counts as stepped.
 const CLOCK_STEP_MS: u64 = 1000;
-/// Size of the queued records at which the log is paused. Each writer waits for its record, so the queue grows this far
-/// only if the disk stalls.
+/// Size of the queued records from which every writer waits, even one whose outcome nobody sees.
+const BACKLOG_BYTES: usize = 1024 * 1024;
+/// Size of the queued records at which the log is paused. The queue grows this far only if the disk stalls.
 const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A larger buffer is freed after its flush, instead of being reused.
 const SPARE_BUFFER_BYTES_MAX: usize = 1024 * 1024;
@@ -148,6 +149,8 @@ pub(in crate::node) struct Wal {
     taken: AtomicU64,
     /// The last ticket that no longer delays an acknowledgement.
     released: AtomicU64,
+    /// The last ticket that was issued while the queue was long or the log was behind.
+    backlog_ticket: AtomicU64,
     on_release: Notify,
     /// Wakes the task that calls `sync` before its interval has passed.
     pub(super) sync_wanted: Notify,
@@ -429,6 +432,10 @@ impl Wal {
     fn issue_ticket(&self, state: &mut WalState) {
         state.ticket += 1;
 
+        if state.queued_bytes() > BACKLOG_BYTES || state.health.state() == LogState::Behind {
+            self.backlog_ticket.store(state.ticket, Ordering::SeqCst);
+        }
+
         if state.is_writer_asleep {
             state.is_writer_asleep = false;
             self.unpark_writer();
@@ -513,6 +520,11 @@ impl Wal {
         }))
     }
 
+    /// Like `written`, but `None` while the log keeps up with the records.
+    pub(in crate::node) fn backlog_written(self: &Arc<Self>) -> Option<BoxFuture<'static, ()>> {
+        self.written(self.backlog_ticket.load(Ordering::SeqCst))
+    }
+
     fn is_released(&self, ticket: u64) -> bool {
         self.released.load(Ordering::SeqCst) >= ticket
     }
@@ -592,6 +604,7 @@ impl Wal {
             has_queued: Notify::new(),
             taken: AtomicU64::new(0),
             released: AtomicU64::new(0),
+            backlog_ticket: AtomicU64::new(0),
             on_release: Notify::new(),
             sync_wanted: Notify::new(),
             checkpoint_wanted: Notify::new(),
@@ -856,6 +869,32 @@ mod tests {
         let ticket = write_beyond_allowance();
         (0..20).for_each(|_| wal.report(LogInput::Tick));
         assert!(wal.written(ticket).is_none() && wal.durability_problem().is_some());
+
+        Ok(())
+    }
+
+    #[test]
+    fn only_a_long_queue_or_a_log_that_is_behind_is_a_backlog() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let wal = Arc::new(Wal::for_test(folder.path())?);
+        wal.set_limits(u64::MAX, u64::MAX);
+
+        let has_backlog_after = |bytes| {
+            let body = vec![0; bytes].into();
+            let change = ReplicatedChange { version: Version::default(), made: crate::types::Time::ZERO, body };
+            wal.log_changes(PartitionId::new(0), &[change]);
+
+            wal.backlog_written().is_some()
+        };
+
+        assert!(!has_backlog_after(BACKLOG_BYTES / 2));
+        assert!(has_backlog_after(BACKLOG_BYTES / 2));
+
+        wal.flush();
+        assert!(!has_backlog_after(1));
+
+        wal.set_limits(u64::MAX, 0);
+        assert!(has_backlog_after(1));
 
         Ok(())
     }

@@ -432,7 +432,7 @@ impl Server {
             return deferral::requeue(&self, &job, deadline, target, resends);
         }
 
-        let logged = execution.logged();
+        let logged = execution.logged_for(&operation);
 
         let pending = PendingResponse { execution, span, operation, target, shared, started, deadline };
         self.conclude(pending, outcome, logged, test_only_confirmation).await;

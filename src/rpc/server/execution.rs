@@ -250,6 +250,14 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
         self.grant.log()?.logged()
     }
 
+    /// Like `logged`, for an operation whose caller may do that wait itself. A backlog of the log still slows it down.
+    pub(super) fn logged_for(&self, operation: &str) -> Option<LogWait> {
+        let log = self.grant.log()?;
+        let hooks = self.server().parts.service.builtin_hooks().key_queue;
+
+        if hooks.is_some_and(|hooks| hooks.defers_log_wait(operation)) { log.backlog_logged() } else { log.logged() }
+    }
+
     /// Waits for the log, and then until this node is known to be still the owner.
     ///
     /// # Errors

@@ -13,11 +13,14 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::consumer::{BATCH_MAX_BYTES, MESSAGES_PER_TURN_MAX};
 use crate::sidecar::contract::check_operations;
-use crate::sidecar::json::{push_body, push_field, push_message, push_payload, without_byte_order_mark};
+use crate::sidecar::json::{
+    push_body, push_field, push_message, push_payload, push_plain_text, without_byte_order_mark,
+};
 use crate::state::{
     DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobAttempt, JobSpec, OutgoingMessage, PendingJob, RequestedSend,
-    TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update,
+    TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnMessages, TurnOutput, Update,
 };
 use crate::types::{SharedSort, describe_json_error};
 
@@ -54,6 +57,8 @@ pub(super) struct OfferedOperations {
     pub(super) nulls: Nulls,
     /// Checked only if the node consumes.
     pub(super) batch: Value,
+    /// The same.
+    messages_per_turn: Value,
     /// Only a worker that keeps its own state has any.
     #[serde(deserialize_with = "null_as_default")]
     hooks: Vec<String>,
@@ -79,6 +84,21 @@ impl OfferedOperations {
         }
 
         Ok(offered)
+    }
+
+    /// `None` if the worker takes a single message instead of a list.
+    pub(super) fn messages_per_turn(&self) -> Result<Option<usize>, String> {
+        let field = &self.messages_per_turn;
+        let count = field.as_u64().and_then(|count| usize::try_from(count).ok());
+
+        match count {
+            Some(1..=MESSAGES_PER_TURN_MAX) => Ok(count),
+            None if field.is_null() => Ok(None),
+            _ => Err(format!(
+                r#""messages_per_turn" is {:.60}, but must be a whole number from 1 to {MESSAGES_PER_TURN_MAX}"#,
+                field.to_string()
+            )),
+        }
     }
 }
 
@@ -116,6 +136,38 @@ fn push_jobs(json: &mut Vec<u8>, jobs: &BTreeMap<String, PendingJob>) -> Result<
     push_field(json, "jobs", &entries)
 }
 
+fn push_messages(json: &mut Vec<u8>, messages: &TurnMessages) -> Result<(), serde_json::Error> {
+    json.extend_from_slice(br#""messages":["#);
+
+    for message in messages.as_slice() {
+        json.push(b'{');
+        push_plain_text(json, "id", messages.id_of(message))?;
+        push_message(json, message)?;
+
+        json.pop();
+        json.extend_from_slice(b"},");
+    }
+
+    json.pop();
+    json.extend_from_slice(b"],");
+
+    Ok(())
+}
+
+/// The size that a turn's list of messages may have, so that its request stays within the limit of a batch.
+pub(super) fn room_for_messages(input: &TurnInput) -> usize {
+    const ESCAPED_BYTES_MAX: usize = r"\u0000".len();
+    /// The seconds of a timer, or the operation of a job.
+    const ENTRY_MAX_BYTES: usize = 96;
+
+    let names = input.named_timers.keys().chain(input.jobs.keys());
+    let entry_bytes: usize = names.map(|name| name.len() * ESCAPED_BYTES_MAX + ENTRY_MAX_BYTES).sum();
+    let key_bytes = input.key.len() * ESCAPED_BYTES_MAX;
+    let state_bytes = input.state.as_deref().map_or(0, str::len);
+
+    BATCH_MAX_BYTES.saturating_sub(REQUEST_OVERHEAD_BYTES + entry_bytes + key_bytes + state_bytes)
+}
+
 /// The path and the body of the request for a turn. `header_names` are the caller's headers that the worker may get.
 pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Result<(String, Bytes), serde_json::Error> {
     let state = input.state.as_deref().unwrap_or("null");
@@ -146,8 +198,12 @@ pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Resu
             push_body(&mut json, payload)?;
             ["/call/", &request.operation].concat()
         }
-        TurnEvent::Message(message) => {
-            push_message(&mut json, message)?;
+        TurnEvent::Message(messages) if messages.is_list() => {
+            push_messages(&mut json, messages)?;
+            MESSAGE_PATH.to_owned()
+        }
+        TurnEvent::Message(messages) => {
+            push_message(&mut json, messages.first())?;
             MESSAGE_PATH.to_owned()
         }
         TurnEvent::Send(send, _) => {

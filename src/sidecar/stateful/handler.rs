@@ -4,6 +4,7 @@
 //! exchange therefore has an unknown outcome.
 
 mod batches;
+mod message_lists;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -17,7 +18,7 @@ use hyper::{Request, Response, StatusCode};
 use tokio::time::timeout;
 
 use super::background_window::BackgroundWindow;
-use super::contract::{MESSAGE_PATH, Nulls, OfferedOperations, TurnResult, encode_request};
+use super::contract::{MESSAGE_PATH, Nulls, OfferedOperations, TurnResult, encode_request, room_for_messages};
 use super::jobs::JobClient;
 use super::response::{TurnExchange, is_default_not_found};
 use crate::consumer::{Batcher, StreamOptions};
@@ -52,6 +53,8 @@ struct KnownOperations {
     offered: OfferedOperations,
     /// The same as its `operations`.
     names: Vec<&'static str>,
+    /// `None` also if the node consumes no stream.
+    messages_per_turn: Option<usize>,
 }
 
 /// The outcome of a health check.
@@ -168,6 +171,7 @@ impl StatefulWorker {
 
         let offered = OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))?;
         if let Some(batcher) = &self.batcher {
+            offered.messages_per_turn().map_err(|reason| misconfigured(&reason))?;
             batcher.declare(declared_batch_size(&offered.batch).map_err(|reason| misconfigured(&reason))?);
         }
 
@@ -193,13 +197,17 @@ impl StatefulWorker {
         }
 
         let names = offered.operations.iter().cloned().map(intern).collect();
-        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = KnownOperations { offered, names };
+        let messages_per_turn = self.batcher.as_ref().and(offered.messages_per_turn().ok().flatten());
+
+        let known = KnownOperations { offered, names, messages_per_turn };
+        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
     async fn admit(&self, input: &TurnInput) -> Result<Trial<'_>, TurnError> {
         let trial = self.link.suspects.admit(self.work_of(input), ISOLATION_WAIT).await.map_err(TurnError::Withheld)?;
         let trial = trial.ok_or_else(|| TurnError::NotStarted(isolation_error()))?;
         self.check_ready(input)?;
+        message_lists::check_not_suspect(input, &trial)?;
 
         // A worker that has just failed, or its proxy, can still accept connections.
         let follows_failure = trial.is_suspect() || (input.attempt > 1 && is_repeatable_call(input));
@@ -282,7 +290,7 @@ impl StatefulWorker {
             TurnEvent::Timer(_) => Work::timer(input.key.as_bytes(), input.id),
             TurnEvent::Send(..) => Work::send(input.key.as_bytes(), input.id),
             TurnEvent::JobResult(_) => Work::job_result(input.key.as_bytes(), input.id),
-            TurnEvent::Message(message) => Work::message(message, self.has_dead_letter),
+            TurnEvent::Message(messages) => Work::message(messages.first(), self.has_dead_letter),
         }
     }
 
@@ -312,7 +320,7 @@ impl StatefulWorker {
         }
 
         // The worker may just have been replaced by one whose nulls must be ignored, or that has a new operation.
-        let is_checked = self.checked_connections.load(Ordering::Acquire) == self.link.pool.connections_opened();
+        let is_checked = self.is_checked();
         let nulls = self.known_operations().offered.nulls;
         let mut result = exchange.result(&input.key, nulls);
 
@@ -325,6 +333,11 @@ impl StatefulWorker {
             Some(passthrough) => Ok(exchange.pass_success(result?.output, passthrough)?),
             None => Ok(result?.output),
         }
+    }
+
+    /// Whether every connection is older than the last health check, and so leads to the worker that it has described.
+    fn is_checked(&self) -> bool {
+        self.checked_connections.load(Ordering::Acquire) == self.link.pool.connections_opened()
     }
 
     fn uses_unlisted(&self, result: &TurnResult) -> bool {
@@ -380,6 +393,10 @@ impl StatefulWorker {
             Ok(response) => {
                 let checked = self.check_not_stopping(input, &response).await;
                 trial.end(if checked.is_ok() { Evidence::Survived } else { if_unhealthy });
+
+                if is_message && checked.is_ok() {
+                    self.refresh_message_form(response.status()).await;
+                }
 
                 checked.map(|()| response)
             }
@@ -464,10 +481,15 @@ impl RawHandler for StatefulWorker {
     async fn run(&self, input: TurnInput) -> Result<TurnOutput, TurnError> {
         let limit = self.limits.timeout.saturating_sub(TIMEOUT_MARGIN);
 
-        if let TurnEvent::Message(message) = &input.event
-            && let Some(batcher) = self.batcher.as_ref().filter(|batcher| batcher.is_enabled())
-        {
-            return self.run_in_batch(batcher, &input, message, limit).await;
+        if let TurnEvent::Message(messages) = &input.event {
+            let output = match self.batcher.as_ref().filter(|batcher| batcher.is_enabled()) {
+                Some(batcher) => self.run_in_batch(batcher, &input, messages.first(), limit).await,
+                None => {
+                    timeout(limit, self.run_turn(&input, limit / 2)).await.map_err(|_| self.judge_timeout(&input))?
+                }
+            };
+
+            return self.check_message_form(messages).and(output);
         }
 
         let remaining = match &input.event {
@@ -520,6 +542,14 @@ impl RawHandler for StatefulWorker {
 
     fn is_read(&self, operation: &str) -> bool {
         self.known_operations().offered.reads.iter().any(|name| name == operation)
+    }
+
+    fn messages_per_turn(&self) -> Option<usize> {
+        self.known_operations().messages_per_turn
+    }
+
+    fn room_for_messages(&self, input: &TurnInput) -> Option<usize> {
+        self.messages_per_turn().map(|_| room_for_messages(input))
     }
 
     fn unable_to_serve(&self) -> Option<String> {

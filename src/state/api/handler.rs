@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::job_limits::JobLimits;
+use super::messages::TurnMessages;
 use super::turn::{Turn, TurnEffects};
 use crate::consumer::StreamMessage;
 use crate::service::{CallerHeaders, Form, Request, ServiceError};
@@ -63,6 +64,24 @@ pub trait StateHandler: Send + Sync + 'static {
         ))
     }
 
+    /// Handles a key's next messages in one turn, in stream order. There is at least one, and only one unless
+    /// [`Stateful::messages_per_turn`](crate::state::Stateful::messages_per_turn) is set. [`Turn::id`] is that of the
+    /// last, and can change on a retry, so use [`Turn::message_id`] for external effects.
+    ///
+    /// The default passes each message to [`StateHandler::message`], with its own `Turn::id`.
+    ///
+    /// # Errors
+    /// None of the messages takes effect, and they are repeated one per turn. Only such a turn counts towards a dead
+    /// letter. After a [retryable](ServiceError::is_retryable) error, they are first retried together.
+    async fn messages(&self, turn: &mut Turn<Self::State>, messages: &[StreamMessage]) -> Result<(), ServiceError> {
+        for message in messages {
+            turn.id = turn.message_id(message);
+            self.message(turn, message).await?;
+        }
+
+        Ok(())
+    }
+
     /// Runs an attempt at a [job](Turn::start_job), and returns its result. It holds no key, so it may take long and
     /// call the ring. The future is dropped if the job times out or is cancelled, or if its key moves. After a move or
     /// a crash, the next owner runs the job again.
@@ -94,7 +113,7 @@ pub(crate) enum TurnEvent {
     Timer(Option<Arc<str>>),
     /// With the time that its attempt has left.
     Send(Arc<KeySend>, Duration),
-    Message(Arc<StreamMessage>),
+    Message(TurnMessages),
     JobResult(JobResult),
 }
 
@@ -114,11 +133,11 @@ pub(crate) struct TurnInput {
 }
 
 impl TurnInput {
-    /// The body of the call, send, job or message.
+    /// The body of the call, send, job or first message.
     pub(crate) fn payload(&self) -> &[u8] {
         match &self.event {
             TurnEvent::Call(request, _) => &request.payload,
-            TurnEvent::Message(message) => &message.payload,
+            TurnEvent::Message(messages) => &messages.first().payload,
             TurnEvent::Send(send, _) => &send.body,
             TurnEvent::JobResult(result) => result.body(),
             TurnEvent::Timer(_) => &[],
@@ -190,6 +209,14 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     /// Whether the operation is declared not to change anything.
     fn is_read(&self, operation: &str) -> bool;
 
+    /// `None` if the handler takes a single stream message instead of a list.
+    fn messages_per_turn(&self) -> Option<usize>;
+
+    /// The size that the list of messages may have in this turn, as JSON. `None` as for `messages_per_turn`.
+    fn room_for_messages(&self, _input: &TurnInput) -> Option<usize> {
+        self.messages_per_turn().map(|_| usize::MAX)
+    }
+
     /// Why other nodes should own this node's partitions for now.
     fn unable_to_serve(&self) -> Option<String> {
         None
@@ -212,11 +239,19 @@ pub(in crate::state) struct TypedHandler<H> {
     pub(in crate::state) reads: Vec<&'static str>,
     pub(in crate::state) internal: Vec<&'static str>,
     pub(in crate::state) job_limits: Arc<JobLimits>,
+    pub(in crate::state) messages_per_turn: Option<usize>,
 }
 
 impl<H: StateHandler> TypedHandler<H> {
     pub(in crate::state) fn new(handler: H) -> Self {
-        Self { handler, operations: Vec::new(), reads: Vec::new(), internal: Vec::new(), job_limits: Arc::default() }
+        Self {
+            handler,
+            operations: Vec::new(),
+            reads: Vec::new(),
+            internal: Vec::new(),
+            job_limits: Arc::default(),
+            messages_per_turn: None,
+        }
     }
 
     async fn run_turn(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
@@ -228,7 +263,9 @@ impl<H: StateHandler> TypedHandler<H> {
         let (mut turn, event) = Turn::begin(input, state);
         let reply = match event {
             TurnEvent::Call(request, _) => FullReply::escape(self.handler.call(&mut turn, request).await?)?,
-            TurnEvent::Message(message) => self.handler.message(&mut turn, &message).await.map(|()| Bytes::new())?,
+            TurnEvent::Message(messages) => {
+                self.handler.messages(&mut turn, messages.as_slice()).await.map(|()| Bytes::new())?
+            }
             TurnEvent::Send(send, remaining) => {
                 self.handler.call(&mut turn, request_of(&send, remaining)).await.map(|_| Bytes::new())?
             }
@@ -300,5 +337,9 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
 
     fn is_read(&self, operation: &str) -> bool {
         self.reads.contains(&operation) && !self.is_internal(operation)
+    }
+
+    fn messages_per_turn(&self) -> Option<usize> {
+        self.messages_per_turn
     }
 }

@@ -2,4 +2,5 @@
 
 pub(super) mod handler;
 pub(super) mod job_limits;
+pub(super) mod messages;
 pub(super) mod turn;

@@ -7,9 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::handler::{TurnEvent, TurnInput};
+use crate::consumer::StreamMessage;
 use crate::service::ServiceError;
+use crate::state::data::ids::message_turn_id;
 use crate::state::data::job::JobSpec;
 use crate::state::data::rows::{MessageId, OutgoingMessage};
 use crate::state::data::sends::KeySend;
@@ -92,7 +95,9 @@ impl TurnEffects {
 #[derive(Debug)]
 pub struct Turn<S> {
     key: Arc<str>,
-    id: RequestId,
+    pub(super) id: RequestId,
+    /// The ring whose IDs the turn's stream messages get.
+    origin: Uuid,
     attempt: u32,
     state: Option<S>,
     is_state_changed: bool,
@@ -114,11 +119,24 @@ impl<S> Turn<S> {
             TurnEvent::Call(..) | TurnEvent::Message(_) | TurnEvent::JobResult(_) => (None, None),
         };
 
+        let origin = if let TurnEvent::Message(messages) = &event { messages.origin } else { Uuid::nil() };
         let effects = TurnEffects::default();
         let is_state_changed = false;
 
-        let turn =
-            Self { key, id, attempt, state, is_state_changed, timer, named_timers, jobs, timer_name, sender, effects };
+        let turn = Self {
+            key,
+            id,
+            origin,
+            attempt,
+            state,
+            is_state_changed,
+            timer,
+            named_timers,
+            jobs,
+            timer_name,
+            sender,
+            effects,
+        };
 
         (turn, event)
     }
@@ -132,6 +150,12 @@ impl<S> Turn<S> {
     /// so it can serve as the idempotency key of an external effect.
     pub fn id(&self) -> RequestId {
         self.id
+    }
+
+    /// Identifies one of this turn's [stream messages](crate::state::StateHandler::messages), whichever others share
+    /// the turn. It is the [`id`](Self::id) of a turn that has only this message.
+    pub fn message_id(&self, message: &StreamMessage) -> RequestId {
+        message_turn_id(message, self.origin)
     }
 
     /// Counts the runs of the handler for this event, from 1. It starts again if the key gets another owner.

@@ -59,6 +59,17 @@ pub(in crate::state) fn message_turn_id(message: &StreamMessage, origin: Uuid) -
     RequestId::from_u128(xxh3_128(identity.as_flattened()) ^ origin.as_u128())
 }
 
+/// The cause of the effects of a turn for the messages from `first` to `last`. A rebuild may group them differently,
+/// and other effects must then get other IDs, or their receivers would drop them as repeats.
+pub(in crate::state) fn group_id(first: RequestId, last: RequestId) -> RequestId {
+    if first == last {
+        return last;
+    }
+
+    let identity = [first.get().to_le_bytes(), last.get().to_le_bytes()];
+    RequestId::from_u128(xxh3_128(identity.as_flattened()))
+}
+
 /// The ID of a timer that this turn sets. Not for a call, whose ID may return after the deduplication window.
 ///
 /// `None` ends a chain of timers. Otherwise a restored periodic timer would reuse old IDs, and its equal messages would

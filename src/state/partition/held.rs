@@ -26,7 +26,7 @@ const FROZEN_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A message that is resumed and has not run within this time has been skipped, or its consumer has stopped.
 const RESUMED_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Identifies one attempt to handle a stream message.
+/// Identifies one attempt to handle a stream message, and any that share its turn.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::state) struct MessageTicket {
     pub(in crate::state) epoch: Epoch,
@@ -104,7 +104,7 @@ pub(in crate::state) struct HeldPartition {
     pub(in crate::state) holds: BTreeMap<u64, Time>,
     pub(in crate::state) attempts: CallAttempts,
     /// The stream messages that wait for their turns, or are in them.
-    pub(in crate::state) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
+    pub(in crate::state) offered: BTreeMap<MessageTicket, Arc<[StreamMessage]>>,
     /// By their keys.
     pub(in crate::state) held_up_messages: BTreeMap<Arc<str>, HeldUpMessage>,
     /// The keys whose timer or send has failed for lack of quota, each with the bytes that it needs.
@@ -301,15 +301,24 @@ impl HeldPartition {
         self.data.applied.dead_letter_mark(&message.key, message.sequence, message.timestamp_nanos)
     }
 
-    pub(in crate::state) fn offer(&mut self, ticket: MessageTicket, message: Arc<StreamMessage>) {
-        if let Some(held_up) = self.held_up_messages.get_mut(&*message.key) {
+    /// How many of a key's consecutive messages have taken effect. One that awaits its dead letter has not.
+    pub(in crate::state) fn count_applied(&self, messages: &[StreamMessage]) -> usize {
+        messages.partition_point(|message| self.mark_for(message).is_none() && self.dead_letter_mark(message).is_none())
+    }
+
+    /// `messages` are consecutive ones of one key, and at least one.
+    pub(in crate::state) fn offer(&mut self, ticket: MessageTicket, messages: Arc<[StreamMessage]>) {
+        if let Some(held_up) = self.held_up_messages.get_mut(&*messages[0].key) {
             held_up.ticket = None;
         }
 
-        self.offered.insert(ticket, message);
+        self.offered.insert(ticket, messages);
     }
 
-    pub(in crate::state) fn offered_message(&self, ticket: MessageTicket) -> Result<&Arc<StreamMessage>, ServiceError> {
+    pub(in crate::state) fn offered_messages(
+        &self,
+        ticket: MessageTicket,
+    ) -> Result<&Arc<[StreamMessage]>, ServiceError> {
         let ended = || ServiceError::not_executed(ErrorCode::Unavailable, "the attempt for this message has ended");
         self.offered.get(&ticket).ok_or_else(ended)
     }

@@ -71,8 +71,8 @@ operations! {
     Send = "$send", Write, None;
     /// Runs the turn of the key's first finished job, if it has one.
     JobResult = "$result", Write, None;
-    /// Takes the `MessageTicket` of a stream message that the owner's consumer has offered, and runs its turn. The
-    /// consumer waits for the position that follows the message.
+    /// Takes the `MessageTicket` of stream messages that the owner's consumer has offered, and runs their turn. The
+    /// consumer waits for the log and the replicas once, for the position that follows.
     Message = "$message", Write, None;
     /// Takes a `SendBatch` for the partition of the call's key, extended by whether its sender holds up the turns that
     /// send to a full key. Returns a `DeliveryOutcome`.

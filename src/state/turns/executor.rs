@@ -112,10 +112,16 @@ impl TurnExecutor {
         remaining: Duration,
     ) -> OwnerResult {
         // A recorded outcome comes before every check, so that an executed call is never reported as not executed.
-        let (turn, mut input) = match self.start_turn(grant, key, command)? {
+        let (mut turn, mut input) = match self.start_turn(grant, key, command)? {
             TurnStart::Replay(finished) | TurnStart::Gone(finished) => return Ok(finished),
             TurnStart::Run(turn, input) => (turn, input),
         };
+
+        if matches!(turn.kind, TurnKind::Message(..))
+            && let Some(room_bytes) = self.handler.room_for_messages(&input)
+        {
+            turn.take_messages(&mut input, room_bytes);
+        }
 
         if !matches!(turn.kind, TurnKind::Read(..)) {
             check_event(&input.event, &*self.handler)?;

@@ -14,6 +14,7 @@ use super::validation::has_effect;
 use crate::rpc::Rejection;
 use crate::service::{CallerHeaders, Grant, Request, ServiceError};
 use crate::state::api::handler::{TurnEvent, TurnInput, TurnOutput};
+use crate::state::api::messages::TurnMessages;
 use crate::state::api::turn::{TimerUpdate, TurnEffects};
 use crate::state::data::change::FinishedTurn;
 use crate::state::data::due::DueKind;
@@ -142,11 +143,11 @@ impl HeldPartition {
                 (ids::result_turn_id(result.job.id), kind, TurnEvent::JobResult(result))
             }
             TurnCommand::Message(ticket) => {
-                let message = self.offered_message(ticket)?;
-                let Some(mark) = self.mark_for(message) else { return Ok(gone) };
+                let messages =
+                    TurnMessages::first_of(Arc::clone(self.offered_messages(ticket)?), self.origin_id(grant));
+                let Some(mark) = self.mark_for(messages.first()) else { return Ok(gone) };
 
-                let id = ids::message_turn_id(message, self.origin_id(grant));
-                (id, TurnKind::Message(ticket, mark), TurnEvent::Message(Arc::clone(message)))
+                (messages.id_of(messages.first()), TurnKind::Message(ticket, mark), TurnEvent::Message(messages))
             }
         };
 
@@ -208,7 +209,7 @@ impl HeldPartition {
         limits: &CommitLimits<'_>,
     ) -> Result<Commit, CommitError> {
         if let TurnKind::Message(ticket, _) = turn.kind {
-            self.offered_message(ticket)?;
+            self.offered_messages(ticket)?;
         }
 
         let has_waited = self.earlier_holdup(turn).is_some();
@@ -253,6 +254,22 @@ impl HeldPartition {
 }
 
 impl OpenTurn {
+    /// Makes a message's turn that of a list, with as many of the offered messages as fit in `room_bytes`.
+    pub(super) fn take_messages(&mut self, input: &mut TurnInput, room_bytes: usize) {
+        let (TurnKind::Message(_, mark), TurnEvent::Message(messages)) = (&mut self.kind, &mut input.event) else {
+            return;
+        };
+
+        messages.fill_list(room_bytes);
+        let timestamps = messages.as_slice().iter().map(|message| message.timestamp_nanos);
+
+        mark.sequence = messages.last().sequence;
+        mark.newest_nanos = timestamps.fold(mark.newest_nanos, u64::max);
+
+        input.id = messages.id_of(messages.last());
+        self.id = ids::group_id(self.id, input.id);
+    }
+
     /// `None` for a call.
     pub(super) fn work_kind(&self) -> Option<BackgroundKind> {
         match self.kind {

@@ -293,7 +293,8 @@ fn totals(recorded: &Recorded) -> String {
     let committed = |matches: fn(&Run) -> bool| recorded.all_committed().filter(|run| matches(run)).count();
 
     format!(
-        "{} of {} runs committed; {} sends, {} timers, {} results, {} job runs, {} consumed, {} published, {} watched",
+        "{} of {} runs committed; {} sends, {} timers, {} results, {} job runs, {} consumed, {} turns of \
+         several messages, {} published, {} watched",
         committed(|_| true),
         recorded.runs.len(),
         committed(Run::is_send),
@@ -301,6 +302,7 @@ fn totals(recorded: &Recorded) -> String {
         committed(Run::is_result),
         recorded.job_runs.len(),
         recorded.inputs.len(),
+        committed(Run::is_second_message),
         recorded.outputs.len(),
         recorded.watched.len(),
     )

@@ -30,8 +30,10 @@ pub enum Cause {
         origin: Tag,
         job_run: Option<usize>,
     },
+    /// `place` is the message's index in its turn.
     Message {
         sequence: u64,
+        place: usize,
     },
 }
 
@@ -74,6 +76,11 @@ impl Run {
 
     pub fn is_message(&self) -> bool {
         matches!(self.cause, Cause::Message { .. })
+    }
+
+    /// True for one run of each turn that has several messages.
+    pub fn is_second_message(&self) -> bool {
+        matches!(self.cause, Cause::Message { place: 1, .. })
     }
 }
 

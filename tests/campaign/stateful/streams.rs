@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::message::StreamMessage;
 use async_nats::jetstream::stream::Config;
 use async_nats::jetstream::{self, Context};
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::record::{Input, Output};
@@ -19,6 +20,8 @@ pub const INPUT: &str = "input";
 pub const OUTPUT: &str = "output";
 const FEED_EVERY: Duration = Duration::from_millis(100);
 const SUCCESSES_PER_MESSAGE: usize = 4;
+/// The later messages of a burst wait for the first, and then share a turn.
+const BURST_MESSAGES: usize = 3;
 /// The connection has no timeout of its own, and JetStream drops requests while it has no leader.
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 
@@ -48,7 +51,7 @@ impl Streams {
         Self { jetstream, inputs: Vec::new(), outputs: Vec::new() }
     }
 
-    /// Publishes two messages for each key in turn, at the pace of the callers' successes, until `stop`.
+    /// Publishes a burst of messages for each key in turn, at the pace of the callers' successes, until `stop`.
     pub fn feed(&self, history: History, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
         let jetstream = self.jetstream.clone();
 
@@ -60,11 +63,12 @@ impl Streams {
                     continue;
                 }
 
-                let subject = format!("{INPUT}.{}", KEYS[fed / 2 % KEYS.len()]);
-                fed += 1;
+                let subject = format!("{INPUT}.{}", KEYS[fed / BURST_MESSAGES % KEYS.len()]);
+                fed += BURST_MESSAGES;
 
                 // The checker reads the stream, so it does not matter which attempts succeed.
-                let _ = in_time(async { jetstream.publish(subject, "{}".into()).await?.await }).await;
+                let publish = |_| in_time(async { jetstream.publish(subject.clone(), "{}".into()).await?.await });
+                join_all((0..BURST_MESSAGES).map(publish)).await;
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The stateful worker: one HTTP server for all sidecars, which records every run of its handlers.
 //!
 //! A turn appends its tag to the key's state, and puts the tag into its reply, sends, timer, job and messages. Each
-//! sidecar has its own path prefix, so the record also names the node.
+//! sidecar has its own path prefix, so the record also names the node. A turn of several messages has a run for each.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::net::TcpListener;
 
 use super::record::{Cause, Effects, Item, JobRun, Run, Tag};
@@ -51,8 +51,14 @@ struct Turn {
     #[serde(default)]
     body: Value,
     name: Option<String>,
-    sequence: Option<u64>,
+    #[serde(default)]
+    messages: Vec<Message>,
     result: Option<usize>,
+}
+
+#[derive(Deserialize)]
+struct Message {
+    sequence: u64,
 }
 
 impl Turn {
@@ -81,7 +87,7 @@ impl Worker {
 
         let turn = |cause_of: fn(&Turn) -> Cause| {
             post(move |State(worker): State<Self>, Path(node): Path<String>, Json(turn): Json<Turn>| async move {
-                worker.turn(node, cause_of(&turn), turn).await
+                worker.turn(node, vec![cause_of(&turn)], turn).await
             })
         };
 
@@ -92,7 +98,7 @@ impl Worker {
             .route("/{node}/call/receive", turn(|turn| Cause::Send(Item::deserialize(&turn.body).unwrap())))
             .route("/{node}/timer", turn(|turn| Cause::Timer { origin: turn.origin() }))
             .route("/{node}/result", turn(|turn| Cause::Result { origin: turn.origin(), job_run: turn.result }))
-            .route("/{node}/message", turn(|turn| Cause::Message { sequence: turn.sequence.unwrap() }))
+            .route("/{node}/message", post(messages))
             .route("/{node}/job/work", post(job))
             .with_state(worker.clone());
 
@@ -111,15 +117,22 @@ impl Worker {
         self.log.lock().unwrap().job_runs.clone()
     }
 
-    async fn turn(&self, node: String, cause: Cause, turn: Turn) -> Response {
-        let Decision { run, rejects, takes } = self.begin_run(node, cause, &turn);
-        tokio::time::sleep(takes).await;
+    async fn turn(&self, node: String, causes: Vec<Cause>, mut turn: Turn) -> Response {
+        let mut runs = Vec::new();
 
-        if rejects {
-            return (StatusCode::BAD_REQUEST, REJECTION).into_response();
+        for cause in causes {
+            let Decision { run, rejects, takes } = self.begin_run(node.clone(), cause, &turn);
+            tokio::time::sleep(takes).await;
+
+            if rejects {
+                return (StatusCode::BAD_REQUEST, REJECTION).into_response();
+            }
+
+            turn.state.get_or_insert_default().push(run.tag);
+            runs.push(run);
         }
 
-        Json(response(&run, turn.state.unwrap_or_default())).into_response()
+        Json(response(&runs, &turn)).into_response()
     }
 
     fn begin_run(&self, node: String, cause: Cause, turn: &Turn) -> Decision {
@@ -153,25 +166,42 @@ fn effects(key: usize, cause: Cause, rng: &mut StdRng) -> Effects {
     effects
 }
 
-fn response(run: &Run, mut state: Vec<Tag>) -> Value {
-    let Run { tag, effects, .. } = run;
-    let item = |index| Item { origin: *tag, index };
-    state.push(*tag);
+/// `turn` has the state after the runs.
+fn response(runs: &[Run], turn: &Turn) -> Value {
+    let mut sends = Vec::new();
+    let mut messages = Vec::new();
+    let mut timers = Map::new();
+    let mut jobs = Map::new();
 
-    let send =
-        |(index, key): (usize, &usize)| json!({ "key": KEYS[*key], "operation": "receive", "body": item(index) });
-    let message = |index| json!({ "subject": format!("{OUTPUT}.{}", KEYS[run.key]), "body": item(index) });
-    let timer = |ms: u64| json!({ tag.to_string(): ms as f64 / 1000.0 });
-    let job = |ms: u64| json!({ tag.to_string(): { "operation": "work", "body": ms, "attempts": 1000 } });
+    for Run { tag, effects, .. } in runs {
+        let item = |index| Item { origin: *tag, index };
+
+        let send =
+            |(index, key): (usize, &usize)| json!({ "key": KEYS[*key], "operation": "receive", "body": item(index) });
+        let message = |index| json!({ "subject": format!("{OUTPUT}.{}", turn.key), "body": item(index) });
+        let timer = |ms: u64| (tag.to_string(), json!(ms as f64 / 1000.0));
+        let job = |ms: u64| (tag.to_string(), json!({ "operation": "work", "body": ms, "attempts": 1000 }));
+
+        sends.extend(effects.sends.iter().enumerate().map(send));
+        messages.extend((0..effects.publishes).map(message));
+        timers.extend(effects.timer_ms.map(timer));
+        jobs.extend(effects.job_ms.map(job));
+    }
 
     json!({
-        "state": state,
-        "reply": { "last": tag },
-        "send": effects.sends.iter().enumerate().map(send).collect::<Vec<_>>(),
-        "publish": (0..effects.publishes).map(message).collect::<Vec<_>>(),
-        "timers": effects.timer_ms.map(timer),
-        "jobs": effects.job_ms.map(job),
+        "state": turn.state,
+        "reply": { "last": turn.last() },
+        "send": sends,
+        "publish": messages,
+        "timers": timers,
+        "jobs": jobs,
     })
+}
+
+async fn messages(State(worker): State<Worker>, Path(node): Path<String>, Json(turn): Json<Turn>) -> Response {
+    let cause_of = |(place, message): (usize, &Message)| Cause::Message { sequence: message.sequence, place };
+
+    worker.turn(node, turn.messages.iter().enumerate().map(cause_of).collect(), turn).await
 }
 
 async fn health() -> Json<Value> {
@@ -180,6 +210,7 @@ async fn health() -> Json<Value> {
         "reads": ["last"],
         "internal": ["receive"],
         "jobs": { "work": 16 },
+        "messages_per_turn": 4,
         "nulls": "ignore",
     }))
 }

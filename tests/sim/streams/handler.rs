@@ -55,6 +55,8 @@ impl JobHandler {
 
         if self.scenario.is_stateful {
             let service = Stateful::new(handler).reads(["read"]).sync(storage == Storage::SyncedLog);
+            let service = service.messages_per_turn(self.scenario.messages_per_turn);
+
             return service.consume(options).start_in(ring, name).await.unwrap();
         }
 
@@ -62,16 +64,21 @@ impl JobHandler {
         consumer.message_timeout(MESSAGE_TIMEOUT).start_in(ring, name).await.unwrap()
     }
 
-    async fn receive(&self, message: &StreamMessage) -> Result<(), ServiceError> {
-        match &self.batcher {
-            Some(batcher) => batcher.send(message, MESSAGE_TIMEOUT / 8, |payloads| self.serve_batch(payloads)).await,
-            None => self.run_transaction(std::slice::from_ref(&message.payload)).await,
-        }
+    async fn receive(&self, messages: &[StreamMessage]) -> Result<(), ServiceError> {
+        let ids = Vec::from_iter(messages.iter().map(|message| id_in(&message.payload)));
+        let Some(batcher) = &self.batcher else { return self.run_transaction(&ids).await };
+
+        let mut item = messages[0].clone();
+        item.payload = json(&ids)?;
+
+        batcher.send(&item, MESSAGE_TIMEOUT / 8, |payloads| self.serve_batch(payloads)).await
     }
 
     /// As for a sidecar, a crash or a hang of the worker is a failed request.
     async fn serve_batch(&self, payloads: Vec<Bytes>) -> Result<Vec<Bytes>, ServiceError> {
-        let transaction = AssertUnwindSafe(self.run_transaction(&payloads)).catch_unwind();
+        let lists = payloads.iter().map(|payload| serde_json::from_slice::<Vec<MessageId>>(payload).unwrap());
+        let ids = Vec::from_iter(lists.flatten());
+        let transaction = AssertUnwindSafe(self.run_transaction(&ids)).catch_unwind();
 
         match tokio::time::timeout(MESSAGE_TIMEOUT / 2, transaction).await {
             Ok(Ok(result)) => result.map(|()| payloads),
@@ -79,13 +86,13 @@ impl JobHandler {
         }
     }
 
-    async fn run_transaction(&self, payloads: &[Bytes]) -> Result<(), ServiceError> {
-        for payload in payloads {
-            self.run(id_in(payload)).await?;
+    async fn run_transaction(&self, ids: &[MessageId]) -> Result<(), ServiceError> {
+        for id in ids {
+            self.run(*id).await?;
         }
 
-        for payload in payloads {
-            self.history().messages[id_in(payload)].succeeded_at.push(self.clock.now());
+        for id in ids {
+            self.history().messages[*id].succeeded_at.push(self.clock.now());
         }
 
         Ok(())
@@ -119,7 +126,7 @@ impl JobHandler {
 #[async_trait]
 impl Handler for JobHandler {
     async fn handle(&self, _: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
-        Ok(self.receive(message).await?)
+        Ok(self.receive(std::slice::from_ref(message)).await?)
     }
 }
 
@@ -132,10 +139,13 @@ impl StateHandler for JobHandler {
         json(&turn.state().cloned().unwrap_or_default())
     }
 
-    async fn message(&self, turn: &mut Turn<Self::State>, message: &StreamMessage) -> Result<(), ServiceError> {
-        turn.state_or_default().push(id_in(&message.payload));
+    async fn messages(&self, turn: &mut Turn<Self::State>, messages: &[StreamMessage]) -> Result<(), ServiceError> {
+        let ids = Vec::from_iter(messages.iter().map(|message| id_in(&message.payload)));
 
-        self.receive(message).await
+        turn.state_or_default().extend(&ids);
+        self.history().record_turn(&ids);
+
+        self.receive(messages).await
     }
 }
 

@@ -36,6 +36,8 @@ pub(super) struct PublishedMessage {
     pub(super) published_at: Time,
     pub(super) started_at: Vec<Time>,
     pub(super) succeeded_at: Vec<Time>,
+    /// The first message of the first turn that has passed this one to the handler.
+    pub(super) first_shared_with: Option<MessageId>,
     pub(super) removal: Option<Removal>,
     /// Whether a rollback has taken an earlier message with this sequence.
     pub(super) reuses_sequence: bool,
@@ -75,6 +77,8 @@ pub(super) struct StreamHistory {
     /// Each report of missed messages, as it appeared in the ring's bucket.
     pub(super) reports: Vec<(Time, String)>,
     pub(super) faults: Vec<String>,
+    /// The number of messages in each turn.
+    pub(super) turn_sizes: Vec<usize>,
     /// The highest sequence that a rollback has taken.
     pub(super) rolled_back_through: u64,
     pub(super) has_damaged_stream: bool,
@@ -83,6 +87,18 @@ pub(super) struct StreamHistory {
 }
 
 impl StreamHistory {
+    pub(super) fn record_turn(&mut self, ids: &[MessageId]) {
+        self.turn_sizes.push(ids.len());
+
+        for id in ids {
+            let message = &mut self.messages[*id];
+
+            if message.started_at.is_empty() {
+                message.first_shared_with = Some(ids[0]);
+            }
+        }
+    }
+
     /// The earliest time at which an operator may have skipped the message.
     pub(super) fn skipped_at(&self, message: &PublishedMessage) -> Option<Time> {
         let applies = |skip: &&SkipRecord| {

@@ -33,6 +33,9 @@ impl Ledger<'_> {
             ensure(disorder.is_none(), "messages take effect once and in order", || format!("{disorder:?}"))?;
         }
 
+        let largest = self.history.turn_sizes.iter().max();
+        ensure(largest <= Some(&self.scenario.messages_per_turn), "a turn keeps its limit", || format!("{largest:?}"))?;
+
         self.check_order()?;
         self.check_reports()
     }
@@ -66,10 +69,15 @@ impl Ledger<'_> {
 
     fn check_order(&self) -> Verdict {
         let mut free_at = BTreeMap::<&str, Time>::new();
+        // For each message, when the earlier ones of its key had finished.
+        let mut due_at = Vec::new();
 
         for (id, message) in self.history.messages.iter().enumerate() {
             let free_at = free_at.entry(&message.key).or_insert(Time::ZERO);
-            let has_waited = message.started_at.first().is_none_or(|started_at| started_at >= free_at);
+            due_at.push(*free_at);
+
+            let turn_due_at = due_at[message.first_shared_with.unwrap_or(id)];
+            let has_waited = message.started_at.first().is_none_or(|started_at| *started_at >= turn_due_at);
             ensure(has_waited, "a message waits for the earlier ones of its key", || format!("{id}: {message:?}"))?;
 
             if message.fate != Fate::Unselected {

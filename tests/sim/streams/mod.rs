@@ -24,7 +24,9 @@ use serde_json::json;
 
 use history::{Fate, MessageId, StreamHistory};
 use invariants::Ledger;
-use scenario::{FIRST_BATCH_SEED, LETTER_STREAM, LETTER_SUBJECT, LetterRetention, STREAM, StreamScenario};
+use scenario::{
+    FIRST_BATCH_SEED, FIRST_LIST_SEED, LETTER_STREAM, LETTER_SUBJECT, LetterRetention, STREAM, StreamScenario,
+};
 use world::StreamWorld;
 
 use crate::seeds;
@@ -41,11 +43,12 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(180);
 const RARE_KEYS: u64 = 20;
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
-const CAUGHT: [(Guard, u64, &str); 4] = [
+const CAUGHT: [(Guard, u64, &str); 5] = [
     (Guard::FetchExceptions, 13, episodes::NO_REREADING),
     (Guard::LetterHeld, 2, invariants::NONE_IS_LOST),
     (Guard::FailedBatchRepeats, 1_000_000, invariants::NONE_IS_LOST),
     (Guard::FailedBatchSplits, 1_000_008, invariants::ONLY_POISON_IS_A_LETTER),
+    (Guard::FailedTurnSplits, 2_000_000, invariants::ONLY_POISON_IS_A_LETTER),
 ];
 
 /// Seeds that once failed, with their faults.
@@ -105,7 +108,7 @@ async fn run(world: &StreamWorld) -> Verdict {
 async fn publish_through_faults(world: &StreamWorld) -> Verdict {
     let is_over = Cell::new(false);
     let actions = operator::choose_actions(world);
-    let burst = if world.scenario.has_batches { 15 } else { 1 };
+    let burst = if world.scenario.has_batches || world.scenario.messages_per_turn > 1 { 15 } else { 1 };
 
     let publish = async {
         while !is_over.get() {
@@ -251,6 +254,19 @@ fn stream_consumers_keep_their_invariants() {
 #[test]
 fn batches_keep_the_invariants() {
     assert_all_pass(FEW.map(|seed| FIRST_BATCH_SEED + seed));
+}
+
+#[test]
+fn turns_of_several_messages_keep_the_invariants() {
+    let outcomes = FEW.map(|seed| run_seed(FIRST_LIST_SEED + seed));
+    let mut shared_turns = 0;
+
+    for (seed, Outcome { verdict, history }) in (FIRST_LIST_SEED..).zip(outcomes) {
+        assert_eq!(verdict, Ok(()), "seed {seed}");
+        shared_turns += history.turn_sizes.iter().filter(|size| **size > 1).count();
+    }
+
+    assert!(shared_turns > 500, "only {shared_turns} turns had several messages");
 }
 
 #[test]

@@ -13,6 +13,8 @@ pub(super) const LETTER_SUBJECT: &str = "dead.jobs";
 pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// From this seed on, the handler gets batches.
 pub(super) const FIRST_BATCH_SEED: u64 = 1_000_000;
+/// From this seed on, the ring has state, and a turn takes several messages.
+pub(super) const FIRST_LIST_SEED: u64 = 2_000_000;
 
 /// The stream of the dead letters, until an operator repairs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +46,7 @@ pub(super) struct StreamScenario {
     pub(super) storage: Storage,
     pub(super) has_filters: bool,
     pub(super) has_batches: bool,
+    pub(super) messages_per_turn: usize,
     pub(super) letters: Option<LetterRetention>,
     /// Whether nodes only join and drain, and the stream loses nothing.
     pub(super) is_planned: bool,
@@ -54,7 +57,8 @@ pub(super) struct StreamScenario {
 impl StreamScenario {
     pub(super) fn of_seed(seed: u64) -> Self {
         let rng = RandomSource::seeded(seed);
-        let is_stateful = seed % 5 >= 3;
+        let has_lists = seed >= FIRST_LIST_SEED;
+        let is_stateful = has_lists || seed % 5 >= 3;
 
         let letters = [
             LetterRetention::KeepsAll,
@@ -68,11 +72,12 @@ impl StreamScenario {
             retention: if is_stateful { "limits" } else { ["limits", "interest", "workqueue"][(seed % 5) as usize] },
             is_stateful,
             storage: if is_stateful { Storage::of_seed(seed) } else { Storage::Memory },
-            has_batches: seed >= FIRST_BATCH_SEED,
+            has_batches: if has_lists { seed % 5 >= 3 } else { seed >= FIRST_BATCH_SEED },
             has_filters: rng.hits(0.35),
             letters: rng.hits(0.7).then(|| letters[rng.up_to(4) as usize]),
             is_planned: rng.hits(0.2),
             server_version: if rng.hits(0.5) { "2.11.11" } else { "2.15.1" },
+            messages_per_turn: if has_lists { [2, 5, 1000][rng.up_to(2) as usize] } else { 1 },
         }
     }
 

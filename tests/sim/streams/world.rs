@@ -67,6 +67,7 @@ impl StreamWorld {
             published_at: self.now(),
             started_at: Vec::new(),
             succeeded_at: Vec::new(),
+            first_shared_with: None,
             removal: None,
             reuses_sequence,
         });

@@ -122,6 +122,10 @@ impl ChangeLog for LeaderChangeLog {
         self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
     }
 
+    fn backlog_logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.0.wal.get()?.backlog_written()
+    }
+
     fn has_write_ahead_log(&self) -> bool {
         self.0.wal.get().is_some()
     }

@@ -73,7 +73,10 @@ impl StatefulWorker {
         self.check_ready(leader).map_err(|_| not_executed("the worker is down or behind"))?;
 
         match self.link.exchange_repeatable(&self.link.instance(), request, RESPONSE_MAX_BYTES, &[], None).await {
-            Ok(response) => results_of(response, &body, &items),
+            Ok(response) => {
+                self.refresh_message_form(response.status()).await;
+                results_of(response, &body, &items)
+            }
             Err(error) if error.kind == ExchangeErrorKind::NotSent => Err(not_executed(&error.reason)),
             Err(error) if error.kind == ExchangeErrorKind::Abandoned && self.failure().is_some() => {
                 Err(not_executed(&error.reason))

@@ -85,7 +85,7 @@ pub fn jobs(recorded: &Recorded, key: usize) -> Vec<String> {
 
 /// The key's messages take effect once, in stream order.
 pub fn consumed(recorded: &Recorded, key: usize) -> Vec<String> {
-    let sequence = |run: &Run| if let Cause::Message { sequence } = run.cause { Some(sequence) } else { None };
+    let sequence = |run: &Run| if let Cause::Message { sequence, .. } = run.cause { Some(sequence) } else { None };
     let expected: Vec<_> =
         recorded.inputs.iter().filter(|input| input.key == key).map(|input| input.sequence).collect();
     let found: Vec<_> = recorded.committed(key).filter_map(sequence).collect();

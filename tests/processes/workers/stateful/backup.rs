@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::examples::require_frameworks;
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
+use super::message_lists::declare;
 use crate::common::eventually::eventually;
 use crate::workers::fixture::{LIMIT, get, settled, shows};
 
@@ -78,9 +79,21 @@ async fn state_timers_and_unpublished_messages_move_to_a_ring_with_other_partiti
 
 #[tokio::test]
 async fn each_message_takes_effect_once_across_an_export_of_a_ring_that_is_consuming() {
+    assert_export_is_exact(Value::Null, 1).await;
+}
+
+#[tokio::test]
+async fn each_message_takes_effect_once_across_an_export_between_turns_of_several_messages() {
+    assert_export_is_exact(json!(4), 10).await;
+}
+
+async fn assert_export_is_exact(messages_per_turn: Value, burst: usize) {
     const KEYS: usize = 20;
 
     let mut ring = StatefulRing::new().await;
+    declare(&ring, "w1", messages_per_turn.clone());
+    declare(&ring, "t2", messages_per_turn);
+
     let file = file_in(&ring, "state.jsonl");
     ring.billing.add_stream("ORDERS", json!({})).await;
     ring.spawn("w1", &format!("--partitions 8 {PATIENT} {CONSUME}"), SCRIPTED);
@@ -96,11 +109,12 @@ async fn each_message_takes_effect_once_across_an_export_of_a_ring_that_is_consu
     ring.billing.run("state delete deleted", 0).await;
 
     let publish_round = async || {
-        join_all((0..KEYS).map(async |key| ring.billing.publish(&format!("orders.k{key}"), ONE).await)).await;
+        let publish = async |key| ring.billing.publish_burst(&format!("orders.k{key}"), ONE, burst).await;
+        join_all((0..KEYS).map(publish)).await;
     };
 
     publish_round().await;
-    ring.wait_for_state("w1", "k0", json!(1)).await;
+    ring.wait_for_state("w1", "k0", json!(burst)).await;
 
     let arguments = format!("export {file}");
     let has_exported = std::cell::Cell::new(false);
@@ -114,7 +128,7 @@ async fn each_message_takes_effect_once_across_an_export_of_a_ring_that_is_consu
             while !has_exported.get() {
                 publish_round().await;
                 rounds += 1;
-                ring.wait_for_state("w1", "k0", json!(rounds)).await;
+                ring.wait_for_state("w1", "k0", json!(rounds * burst)).await;
             }
         }
     );
@@ -138,7 +152,7 @@ async fn each_message_takes_effect_once_across_an_export_of_a_ring_that_is_consu
     start_consuming(&mut ring).await;
 
     // These follow each key's earlier messages, so that a total cannot be right by passing through it.
-    let keys = Vec::from_iter((0..KEYS).map(|key| (format!("k{key}"), rounds)));
+    let keys = Vec::from_iter((0..KEYS).map(|key| (format!("k{key}"), rounds * burst)));
     for (key, count) in [("blocked".to_owned(), 101), ("deleted".to_owned(), 0)].into_iter().chain(keys) {
         ring.billing.publish(&format!("orders.{key}"), r#"{"by":1000000}"#).await;
         ring.wait_for_state("t2", &key, json!(count + 1_000_000)).await;

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error};
+use super::message_lists::declare;
 use super::streams::{ring_with_orders, start_one};
 use crate::common::http::Answer;
 use crate::workers::fixture::{shows, until};
@@ -80,15 +81,27 @@ async fn an_operator_finds_the_full_key_and_discards_its_sends_in_one_run() {
 
 #[tokio::test]
 async fn a_message_that_waits_for_a_full_key_is_no_failure_and_its_status_names_that_key() {
+    assert_message_only_waits(Value::Null).await;
+}
+
+#[tokio::test]
+async fn a_turn_of_several_messages_that_waits_for_a_full_key_is_no_failure() {
+    assert_message_only_waits(json!(100)).await;
+}
+
+async fn assert_message_only_waits(messages_per_turn: Value) {
     let mut ring = ring_with_orders().await;
+    declare(&ring, "w1", messages_per_turn);
     ring.billing.add_stream("DEAD", json!({})).await;
     start_one(&mut ring, &format!("{SMALL} --dead-letter dead.x --max-attempts 1")).await;
     fill_broken_key_for_good(&ring).await;
 
     // A turn that has waited may exceed the limit by an eighth, which the first of these uses up.
-    let large = json!({ "send": [add_to("broken", json!({ "by": 1, "padding": "x".repeat(700_000) }))], "state": 1 });
+    let large = json!({ "send": [add_to("broken", json!({ "by": 1, "padding": "FILLER" }))], "state": 1 });
     for key in ["first", "victim"] {
-        ring.billing.publish(&format!("orders.{key}"), &json!({ "result": large }).to_string()).await;
+        ring.billing
+            .publish(&format!("orders.{key}"), &json!({ "result": large, "filler": 700_000 }).to_string())
+            .await;
         ring.wait_for_state("w1", "first", json!(1)).await;
     }
 

@@ -18,6 +18,7 @@ mod job_frameworks;
 mod job_interruptions;
 mod job_responses;
 mod jobs;
+mod message_lists;
 mod older_members;
 mod operators;
 mod recipes;

@@ -5,6 +5,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
+use super::message_lists::declare;
 use super::streams::{ring_with_orders, start_one};
 use crate::common::cli::root;
 use crate::common::skip::skip;
@@ -59,7 +60,12 @@ async fn the_document_describes_every_kind_of_request() {
     ring.start_job("w1", "working", json!({ "body": { "chunks": [], "sleep": 3600 } })).await;
     turns.push(("CallTurn", ring.call("w1", "echo", &json!({ "key": "working" })).await.json()["turn"].clone()));
 
-    assert_eq!(violations(&turns), vec![None; 8]);
+    declare(&ring, "w1", json!(10));
+    ring.billing.publish("orders.listed", r#""keep the turn""#).await;
+    shows(ring.node("w1"), "/v1/state/listed", r#""messages":"#).await;
+    turns.push(("MessageListTurn", ring.state("w1", "listed").await));
+
+    assert_eq!(violations(&turns), vec![None; 9]);
     assert!(turns.iter().all(|(_, turn)| turn.get("state").is_some() && turn.get("timer").is_some()), "{turns:?}");
     assert!(violations(&[("TimerTurn", turns[1].1.clone())])[0].is_some(), "an undocumented field passes");
 }

@@ -8,6 +8,10 @@ The body of a job says how it responds, and `/result` keeps its turn as the stat
 of the health response, and the file `results` sets that field.
 
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
+
+The file `messages_per_turn` sets that field of the health response. The worker then runs each message of a list like a
+turn, and appends a line about the list to the file `lists`. Without the setting, it sees no message in a list. When the
+setting changes, the worker closes its connections, as a server does that reloads its code.
 """
 
 import gzip
@@ -44,11 +48,27 @@ def with_keys(turns, results, mode):
     }[mode]
 
 
+def read_messages_per_turn():
+    path = CONTROL / "messages_per_turn"
+    return json.loads(path.read_text()) if path.exists() else None
+
+
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
     unhealthy_until = 0.0
     has_run_job = False
+
+    def setup(self):
+        super().setup()
+        self.messages_per_turn = read_messages_per_turn()
+
+    def parse_request(self):
+        if self.messages_per_turn != read_messages_per_turn():
+            self.close_connection = True
+            return False
+
+        return super().parse_request()
 
     def do_GET(self):
         extra = (CONTROL / "operations").read_text().split() if (CONTROL / "operations").exists() else []
@@ -56,6 +76,7 @@ class Handler(BaseHTTPRequestHandler):
         offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
         offered["jobs"] = json.loads((CONTROL / "jobs").read_text()) if (CONTROL / "jobs").exists() else {"work": 2}
         offered["results"] = "required" if (CONTROL / "results").exists() else None
+        offered["messages_per_turn"] = self.messages_per_turn
 
         status = next((status for file, status in HEALTH_FAULTS.items() if (CONTROL / file).exists()), 200)
         if status != 200:
@@ -142,7 +163,41 @@ class Handler(BaseHTTPRequestHandler):
 
         return 200, f"[{','.join(results)}]"
 
+    def run_list(self, turn):
+        if self.messages_per_turn is None:
+            return 200, "{}"
+
+        messages = turn.pop("messages")
+        sequences = [message["sequence"] for message in messages]
+        record = {**turn, "state": None, "sequences": sequences, "bytes": int(self.headers["Content-Length"])}
+
+        with open(CONTROL / "lists", "a") as file:
+            file.write(json.dumps(record) + "\n")
+
+        if messages[-1].get("body") == "keep the turn":
+            return 200, json.dumps({"state": {**turn, "messages": messages}})
+
+        effects = {"publish": [], "send": []}
+
+        for message in messages:
+            response = self.run_event(json.dumps({**turn, **message}))
+            if response is None or response[0] != 200:
+                return response
+
+            result = json.loads(response[1])
+            turn["state"] = result.get("state", turn["state"])
+            effects = {name: [*earlier, *result.get(name, [])] for name, earlier in effects.items()}
+
+        return 200, json.dumps({"state": turn["state"], **effects})
+
     def run_turn(self, text):
+        turn = json.loads(text)
+        if "messages" in turn:
+            return self.run_list(turn)
+
+        return (500, "{}") if "sequence" in turn and self.messages_per_turn else self.run_event(text)
+
+    def run_event(self, text):
         turn = json.loads(text)
         body = turn.get("body")
         options = body if isinstance(body, dict) else {}
@@ -159,8 +214,11 @@ class Handler(BaseHTTPRequestHandler):
         elif body == "fall ill":
             Handler.unhealthy_until = time.monotonic() + 1
             return 500, "{}"
+        elif "sends" in options:
+            return 200, json.dumps({"send": [{"key": "b", "operation": "add", "body": {"by": 1}}] * body["sends"]})
         elif "result" in options:
-            return 200, json.dumps(options["result"])
+            result = json.dumps(options["result"])
+            return 200, result.replace("FILLER", "x" * body["filler"]) if "filler" in body else result
         elif self.path == "/timer" and turn["state"] == "poison":
             os._exit(1)
         elif self.path == "/timer" and turn["state"] == "expires":
@@ -187,6 +245,8 @@ class Handler(BaseHTTPRequestHandler):
             return 500 if turn["attempt"] == 1 else 200, json.dumps({"state": 1000})
         elif body == "fail" or turn["state"] == "not a number":
             return 500, "{}"
+        elif body == "unavailable":
+            return 503, "{}"
         elif body == "misspell":
             return 200, json.dumps({"stat": 1})
         elif body == "announce":

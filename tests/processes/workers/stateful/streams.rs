@@ -11,7 +11,7 @@ use super::fixture::{PATIENT, SCRIPTED, StatefulRing, signal_worker};
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, MBIT, Proxy};
-use crate::workers::fixture::{LIMIT, settled, shows};
+use crate::workers::fixture::{LIMIT, settled, shows, until};
 
 pub const CONSUME: &str = "--consume ORDERS --message-key token:2";
 pub const ONE: &str = r#"{"by":1}"#;
@@ -134,6 +134,48 @@ async fn wait_until_recorded(ring: &StatefulRing, sequence: u64) {
         (record["through"] == sequence && record["unfinished"] == "AA==").then_some(()).ok_or(record)
     })
     .await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn turns_continue_while_the_log_hangs_until_its_queue_is_long_but_their_position_waits() {
+    const LARGE_STATES: usize = 40;
+
+    let mut ring = ring_with_orders().await;
+    let data_dir = ring.folder_of("disk");
+    let flags = format!("--partitions 1 {PATIENT} {CONSUME} --call-timeout 30s --data-dir {}", data_dir.display());
+
+    let mut command = ring.command("w1", &flags, SCRIPTED);
+    command.env("LD_PRELOAD", crate::common::preload::build("tests/processes/data_dir/disk_faults.c"));
+    command.env("DISK_FAULTS", ring.folder_of("w1")).env("DISK_FAULTS_DATA", &data_dir);
+    ring.cluster.spawn_command("w1", command);
+    ring.settled().await;
+
+    ring.billing.publish("orders.a", ONE).await;
+    wait_until_recorded(&ring, 1).await;
+
+    let fault = ring.folder_of("w1").join("stalled-write");
+    std::fs::write(&fault, "").unwrap();
+
+    ring.billing.publish_burst("orders.a", r#"{"by":1,"record":true}"#, 20).await;
+    until("the turns have run", || ring.recorded_ids("w1", "a").len() == 20).await;
+
+    for index in 0..LARGE_STATES {
+        let body = json!({ "result": { "state": [index, "FILLER"] }, "filler": 300_000, "record": true });
+        ring.billing.publish("orders.large", &body.to_string()).await;
+    }
+
+    // Long enough for many positions and records, and well below the time after which the node gives up its log.
+    until("the queue is long", || ring.recorded_ids("w1", "large").len() >= 4).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    let position = ring.billing.stream_status().await["position"].clone();
+    let large_turns = ring.recorded_ids("w1", "large").len();
+    std::fs::remove_file(fault).unwrap();
+
+    assert_eq!(position, 2);
+    assert!(large_turns <= 8, "{large_turns} turns have run");
+    wait_until_recorded(&ring, 21 + LARGE_STATES as u64).await;
 }
 
 #[tokio::test]

@@ -125,6 +125,10 @@ impl ConsumerContext {
         self.ring.command(format_args!("stream {arguments}"))
     }
 
+    pub(super) fn messages_per_turn(&self) -> usize {
+        self.positions.as_ref().map_or(1, |store| store.messages_per_turn())
+    }
+
     /// The share of a request that the message's next attempt takes.
     pub(super) fn weight_of(&self, message: &StreamMessage) -> u32 {
         match &self.settings.batch_size {

@@ -33,7 +33,7 @@ pub(super) fn collect(
     lane: LaneId,
     first: &StreamMessage,
 ) -> Option<Arc<[StreamMessage]>> {
-    let limit = partition.consumer.positions.as_ref()?.messages_per_turn();
+    let limit = partition.consumer.messages_per_turn();
     if limit == 1 || first.needs_own_turn || first.key.is_empty() {
         return None;
     }

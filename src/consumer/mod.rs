@@ -27,7 +27,7 @@
 //! # Layout
 //! - Pure logic: `options` has the settings, `key` finds a message's key, `layout` understands subjects and their
 //!   transforms, `checkpoint` records progress, and `scheduler` orders a partition's messages by key.
-//! - `jetstream` has the requests to the server, and `pull` reads from one JetStream consumer.
+//! - `jetstream` has the requests to the server, and `pull` reads from one JetStream consumer, at a `pull_size`.
 //! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
 //!   calls the handler, with retries, and `congestion` limits those calls. One that keeps failing goes to the dead
 //!   `letters`. Their shared state is in `context`. A sidecar's handler can send several messages in a `batch`.
@@ -59,6 +59,7 @@ mod operator;
 mod options;
 mod prepared;
 mod pull;
+mod pull_size;
 mod relay;
 mod scheduler;
 mod service;

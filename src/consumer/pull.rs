@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::sync::SemaphorePermit;
+use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use super::context::ConsumerContext;
@@ -17,10 +18,9 @@ use super::jetstream::consumers::CONSUMER_NOT_FOUND;
 use super::jetstream::names::AckSubject;
 use super::jetstream::responses::ConsumerInfo;
 use super::jetstream::stream::StreamInfo;
+use super::pull_size::{PULL_BYTES, next_scale};
 use crate::connect::{PullInbox, Pulled, StreamDelivery};
 
-/// A larger message is pulled by itself.
-const PULL_BYTES: usize = 256 * 1024;
 const PULL_EXPIRY: Duration = Duration::from_secs(2);
 /// A pull without any response for this long is presumed lost.
 const PULL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -64,6 +64,7 @@ struct PendingPull<'a> {
     messages: u64,
     bytes: usize,
     large_permit: Option<SemaphorePermit<'a>>,
+    sent_at: Instant,
 }
 
 pub(super) struct PulledMessage {
@@ -87,6 +88,10 @@ pub(super) struct Puller<'a> {
     address: String,
     inbox: PullInbox,
     batch: u64,
+    /// The server's limit for the messages of a pull.
+    max_batch: u64,
+    /// The size of the current or next pull, as a multiple of `batch` and `PULL_BYTES`.
+    scale: usize,
     pull: Option<PendingPull<'a>>,
     pulls: u64,
     is_next_large: bool,
@@ -118,13 +123,13 @@ impl<'a> Puller<'a> {
         batch: u64,
         known_through: u64,
     ) -> Self {
-        let max_batch = created.config.max_batch.get();
-
         Self {
             consumer,
             address: format!("{}.{}", consumer.settings.stream, created.name),
             inbox,
-            batch: batch.min(max_batch.unwrap_or(u64::MAX)),
+            batch,
+            max_batch: created.config.max_batch.get().unwrap_or(u64::MAX),
+            scale: 1,
             pull: None,
             pulls: 0,
             is_next_large: false,
@@ -159,12 +164,16 @@ impl<'a> Puller<'a> {
 
         let reply = format!("{}.{}", self.inbox.prefix, self.pulls);
         let mut request = json!({ "expires": PULL_EXPIRY.as_nanos() as u64 });
+        let sent_at = Instant::now();
         let pull = if std::mem::take(&mut self.is_next_large) {
             let large_permit = self.consumer.large_pull_permits.acquire().await.ok();
-            PendingPull { reply, messages: 1, bytes: usize::MAX, large_permit }
+            PendingPull { reply, messages: 1, bytes: usize::MAX, large_permit, sent_at }
         } else {
-            request["max_bytes"] = PULL_BYTES.into();
-            PendingPull { reply, messages: self.batch, bytes: PULL_BYTES, large_permit: None }
+            let messages = self.max_batch.min(self.batch * self.scale as u64);
+            let bytes = PULL_BYTES * self.scale;
+
+            request["max_bytes"] = bytes.into();
+            PendingPull { reply, messages, bytes, large_permit: None, sent_at }
         };
 
         request["batch"] = pull.messages.into();
@@ -179,7 +188,8 @@ impl<'a> Puller<'a> {
         self.check_at = Instant::now() + self.timeout();
         self.on_response(response)?;
 
-        while let Some(Some(response)) = self.inbox.responses.next().now_or_never() {
+        // Tokio's budget would end this after 128 messages, and the handlers would then finish those before the next.
+        while let Some(Some(response)) = unconstrained(self.inbox.responses.next()).now_or_never() {
             self.on_response(response)?;
         }
 
@@ -214,11 +224,16 @@ impl<'a> Puller<'a> {
         self.received = ack.consumer_sequence;
         self.last_sequence = sequence;
         self.problem = None;
-        self.pull.take_if(|pull| {
+
+        let full_pull = self.pull.take_if(|pull| {
             pull.messages -= 1;
             pull.bytes = pull.bytes.saturating_sub(bytes);
             pull.messages == 0 || pull.bytes == 0
         });
+
+        if let Some(pull) = full_pull {
+            self.adapt_scale(pull.sent_at);
+        }
 
         let timestamp_nanos = ack.timestamp_nanos;
         let message =
@@ -226,6 +241,11 @@ impl<'a> Puller<'a> {
         self.pulled.push(PulledMessage { message, consumer_sequence: ack.consumer_sequence, bytes });
 
         Ok(())
+    }
+
+    /// Call this when a pull has reached one of its limits.
+    fn adapt_scale(&mut self, sent_at: Instant) {
+        self.scale = if self.consumer.messages_per_turn() > 1 { next_scale(self.scale, sent_at.elapsed()) } else { 1 };
     }
 
     fn set_unread(&mut self, unread: u64) {
@@ -245,7 +265,12 @@ impl<'a> Puller<'a> {
 
         let end = PullEnd::parse(status);
         if end == PullEnd::ByteLimit {
-            self.is_next_large = pull.bytes == PULL_BYTES;
+            self.is_next_large = pull.bytes == PULL_BYTES * self.scale;
+
+            // A pull that a large message has ended early says nothing about the link.
+            if pull.bytes < PULL_BYTES / 2 {
+                self.adapt_scale(pull.sent_at);
+            }
         } else if end == PullEnd::Failed {
             self.problem = Some(format!("a pull request to {} ended with {status}", self.address));
             self.check_at = Instant::now() + PULL_RETRY_DELAY;

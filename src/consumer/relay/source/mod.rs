@@ -26,6 +26,7 @@ use crate::consumer::jetstream::responses::{
 use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::letters::format::original_of;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
+use crate::consumer::pull_size::SCALE_MAX;
 use crate::service::BoxError;
 use crate::types::{Backoff, SharedSort};
 use identity::check_identity;
@@ -119,7 +120,7 @@ impl<'a> RelaySource<'a> {
         let consumers = relay.stream.consumers();
 
         let connects = relay.node.bus.connects();
-        let inbox = context.client.open_inbox(inbox_capacity(PULL_MESSAGES)).await?;
+        let inbox = context.client.open_inbox(inbox_capacity(PULL_MESSAGES * SCALE_MAX as u64)).await?;
         let stream = context.fetch_stream().await?;
         let mut older = self.list_older().await?;
 

@@ -153,7 +153,7 @@ bench-check: install instructions ### fail if requests need more allocations, me
 	NATS_RING_BENCH_SHORT=1 $(BENCH_CARGO) bench --profile test --locked --bench servers -- routed_get
 
 # The targets are defined for the program as it is shipped, so this needs a release build.
-instructions: install ### fail if the release program takes more instructions per command than its limits; SETTINGS=log
+instructions: install ### fail if the release program takes more instructions per command than its limits; SETTINGS='log state-message'
 ifneq ($(shell command -v valgrind 2>/dev/null),)
 	@$(MAKE) --no-print-directory $(if $(PROFILES),build-profiling,build-release)
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' python3 -B benches/table/table.py --check $(SETTINGS)
@@ -171,9 +171,10 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 pgo: install ### build target/pgo/nats-ring with profile-guided optimisation; needs llvm-profdata
 	scripts/pgo.sh
 
-bench-workers: install clients ### benchmark stream consumers and the sidecar; ONLY='throughput batches sqlite idle retention prepared calls failover memory' WRITE=1 ROUNDS=5
+bench-workers: install clients ### benchmark stream consumers and the sidecar; ONLY='throughput batches sqlite idle retention prepared calls failover memory kafka' WRITE=1 ROUNDS=5
 	$(BUILD_BASELINES)
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
+	@$(if $(filter kafka,$(or $(ONLY),kafka)),scripts/kafka.sh)
 	python3 -B benches/table/workers.py $(ONLY)
 
 bench-state: install ### benchmark stateful workers; ONLY='restate sidecars library scale sends isolation jobs watches cursors memory disk starts release' WRITE=1 ROUNDS=5 BASELINE=<another target/release>
@@ -233,7 +234,7 @@ sim-disks: ### simulate bad disks and wrong clocks in stateful rings; SEEDS=0..1
 sim-watches: ### simulate watched reads; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_WATCH_SEEDS={} $(TEST_CARGO) test --locked --test sim watchers_see -- --nocapture
 
-sim-streams: ### simulate stream consumers; SEEDS=0..1000, and with batches from 1000000
+sim-streams: ### simulate stream consumers; SEEDS=0..1000, with batches from 1000000, and several messages per turn from 2000000
 	SIM_STREAM_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 
 sim-memory: ### simulate caches that are short of memory, with data directories; SEEDS=0..1000
@@ -336,6 +337,7 @@ sim-short: ### run the simulation's seeds of `make checks`, which include every 
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
 	SIM_STREAM_SEEDS=10..70 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	$(MAKE) --no-print-directory sim-streams SEEDS=1000010..1000040
+	$(MAKE) --no-print-directory sim-streams SEEDS=2000010..2000040
 	SIM_MEMORY_SEEDS=6..56 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ground import PROGRAM, VALUE, Ground, Ring, batch_bodies, output
-from workers import RATE, ROUNDS, report_rounds
+from rounds import RATE, ROUNDS, report_rounds
 
 SIZES = [100_000, 1_000_000]
 BATCH_COMMANDS = 2000

@@ -61,9 +61,25 @@ def resident_bytes(pid: int) -> int:
     return int(output("ps", "-o", "rss=", "-p", pid)) * 1024
 
 
+def cpu_seconds(pid: int) -> float:
+    user_ticks, system_ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
+
+
 def kill_if_running(pid: int) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
+
+
+def descendants(pid: int) -> list[int]:
+    """Each process comes before its children."""
+    children = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, text=True).stdout.split()
+    return [process for child in map(int, children) for process in [child, *descendants(child)]]
+
+
+def kill_descendants(pid: int) -> None:
+    for process in descendants(pid):
+        kill_if_running(process)
 
 
 def redis_cli(port: int, *flags: object, given: str = "") -> str:
@@ -157,21 +173,35 @@ class Ground(contextlib.ExitStack):
 class ClusteredGround(Ground):
     """A ground with a cluster of three NATS servers."""
 
+    def server_flags(self) -> list[object]:
+        return []
+
     def start_nats(self) -> list[int]:
         routes = [f"nats://127.0.0.1:{free_port()}" for _ in range(3)]
         ports = []
         for number, route in enumerate(routes):
             name = f"server-{number}"
             cluster = ["-n", name, "--cluster_name", "bench", "--cluster", route, "--routes", ",".join(routes)]
-            ports.append(self.start_server("-sd", self.folder / name, *cluster))
+            ports.append(self.start_server("-sd", self.folder / name, *cluster, *self.server_flags()))
 
         return ports
+
+
+class ProductionGround(ClusteredGround):
+    """The servers also have the settings that the manual requires."""
+
+    def server_flags(self) -> list[object]:
+        file = self.folder / "production.conf"
+        if not file.exists():
+            file.write_text('ping_interval: "2s"\nping_max: 2\njetstream { sync_interval: always }\n')
+
+        return ["-c", file]
 
 
 class Ring:
     """Nodes that are at rest, with all their copies."""
 
-    def __init__(self, ground: Ground, nodes: int, *flags: object, under: Iterable[str] = (), with_log: bool = False, program: object = PROGRAM) -> None:
+    def __init__(self, ground: Ground, nodes: int, *flags: object, under: Iterable[str] = (), with_log: bool = False, program: object = PROGRAM, subcommand: Iterable[str] = ()) -> None:
         self.ports = [free_port() for _ in range(nodes)]
         self.name = f"ring{self.ports[0]}"
         self.flags = ["--nats", ground.nats, "--platform", self.name]
@@ -186,7 +216,7 @@ class Ring:
             own = ["--nats", server, "--platform", self.name, "--node", f"node-{number}", "--http", f":{port}"]
             if with_log:
                 own += ["--data-dir", f"{ground.folder}/data-{port}", "--snapshot-interval", "1m"]
-            self.started_pids.append(ground.start(*under, program, *own, *flags, *supervision))
+            self.started_pids.append(ground.start(*under, program, *subcommand, *own, *flags, *supervision))
 
         wait_for("the ring is at rest", self.is_at_rest)
         self.pids = self.started_pids if under else [ground.supervised_node(pid) for pid in self.started_pids]
@@ -243,11 +273,11 @@ class CountedNode(Ring):
 
     CONNECTIONS = 64
 
-    def __init__(self, ground: Ground, *flags: object) -> None:
+    def __init__(self, ground: Ground, *flags: object, subcommand: Iterable[str] = ()) -> None:
         self.counts, self.dumps, self.pipes = ground.folder / "counts", 0, f"--vgdb-prefix={ground.folder}/vgdb"
         callgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", self.pipes, f"--callgrind-out-file={self.counts}"]
         # The thread count would otherwise follow the machine. The long lease survives a busy machine.
-        super().__init__(ground, 1, "--lease", "30s", *flags, under=["env", "TOKIO_WORKER_THREADS=2", *callgrind])
+        super().__init__(ground, 1, "--lease", "30s", *flags, under=["env", "TOKIO_WORKER_THREADS=2", *callgrind], subcommand=subcommand)
         connect = (http.client.HTTPConnection("127.0.0.1", self.ports[0], timeout=30) for _ in range(self.CONNECTIONS))
         self.connections = [ground.enter_context(contextlib.closing(connection)) for connection in connect]
 
@@ -284,28 +314,32 @@ class CountedNode(Ring):
             os.kill(self.pids[0], signal.SIGCONT)
 
     def send_in_waves(self, method: str, keys: list[str]) -> None:
-        """Sends one request for each key, with the headers of keys.lua, and one at a time on each connection.
+        """Sends one request for each key."""
+        body = json.dumps(VALUE).encode() if method == "PUT" else None
+        self.send_waves(method, [(f"/v1/keys/{key}", body) for key in keys])
+
+    def send_waves(self, method: str, requests: list[tuple[str, bytes | None]]) -> None:
+        """Sends each path its body, with the headers of keys.lua, and one request at a time on each connection.
 
         The node is stopped while a wave is sent. It therefore finds a request on every connection when it wakes,
         however the processes are scheduled, and the number of requests that share a poll of the sockets is fixed.
         """
-        body = json.dumps(VALUE).encode() if method == "PUT" else None
-        for first in range(0, len(keys), self.CONNECTIONS):
-            wave = list(zip(self.connections, keys[first:]))
+        for first in range(0, len(requests), self.CONNECTIONS):
+            wave = list(zip(self.connections, requests[first:]))
             with self.stopped():
-                for connection, key in wave:
-                    connection.putrequest(method, f"/v1/keys/{key}", skip_accept_encoding=True)
+                for connection, (path, body) in wave:
+                    connection.putrequest(method, path, skip_accept_encoding=True)
                     for name, value in self.headers().items():
                         connection.putheader(name, value)
                     if body:
                         connection.putheader("Content-Type", "application/json")
                         connection.putheader("Content-Length", str(len(body)))
                     connection.endheaders(body)
-            for connection, key in wave:
+            for connection, (path, _) in wave:
                 response = connection.getresponse()
                 text = response.read()
                 if response.status >= 300:
-                    raise OSError(f"{method} {key}: {response.status} {text[:300]!r}")
+                    raise OSError(f"{method} {path}: {response.status} {text[:300]!r}")
 
 
 def plain_load(ground: Ground, *flags: object) -> dict[str, float]:

@@ -94,8 +94,25 @@ def loads(node: CountedNode) -> dict[str, tuple[int, Callable[[], None]]]:
     }
 
 
+def idle_instructions_per_second(node: CountedNode) -> float:
+    return median(one.instructions / one.seconds for one in node.count(lambda: time.sleep(1), 3))
+
+
+def median_instructions(node: CountedNode, load: Callable[[], None], idle_rate: float, profile_name: str) -> float:
+    """Those of a pass, less those that the idle node executes in the same time. Keeps its profile in PROFILES."""
+    passes = node.count(load, PASSES)
+    ranked = sorted((one.instructions - one.seconds * idle_rate, one.profile) for one in passes)
+    instructions, profile = ranked[PASSES // 2]
+
+    if folder := os.environ.get("PROFILES"):
+        os.makedirs(folder, exist_ok=True)
+        shutil.copy(profile, Path(folder) / profile_name)
+
+    return instructions
+
+
 def count_setting(name: str) -> dict[str, int]:
-    """The instructions of each command, less those that the idle node executes in the same time."""
+    """The instructions of each command."""
     setting = SETTINGS[name]
     with Ground() as ground:
         node = CountedNode(ground, *setting.flags(ground.folder))
@@ -108,22 +125,14 @@ def count_setting(name: str) -> dict[str, int]:
         wait_for("the first batch succeeds", lambda: node.ask("POST", "/v1/batch", first_batch))
         node.send_batches(other_batches)
 
-        idle = node.count(lambda: time.sleep(1), 3)
-        idle_rate = median(one.instructions / one.seconds for one in idle)
+        idle_rate = idle_instructions_per_second(node)
 
         counts = {}
         for command, (executions, load) in loads(node).items():
             # The first pass opens connections and grows buffers.
             load()
 
-            passes = node.count(load, PASSES)
-            ranked = sorted((one.instructions - one.seconds * idle_rate, one.profile) for one in passes)
-            instructions, profile = ranked[PASSES // 2]
-            counts[command] = round(instructions / executions)
-
-            if folder := os.environ.get("PROFILES"):
-                os.makedirs(folder, exist_ok=True)
-                shutil.copy(profile, Path(folder) / f"{name}.{command}")
+            counts[command] = round(median_instructions(node, load, idle_rate, f"{name}.{command}") / executions)
 
         return counts
 

@@ -4,14 +4,6 @@ const http = require("node:http");
 const http2 = require("node:http2");
 const restate = require("@restatedev/restate-sdk");
 
-// The SDK needs this function, which Node.js 20 lacks.
-/** @type {any} */ (Promise).withResolvers ??= () => {
-  const settlers = {};
-  const promise = new Promise((resolve, reject) => Object.assign(settlers, { resolve, reject }));
-
-  return { promise, ...settlers };
-};
-
 const KEYS = 1000;
 const [port, totalsPort] = process.argv.slice(2).map(Number);
 const totals = { debits: 0, credits: 0 };

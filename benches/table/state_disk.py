@@ -8,7 +8,8 @@ from urllib.request import urlopen
 
 from ground import HERE, PROGRAM, Ground, free_port, number_in, output, wait_for
 from pages import report
-from workers import compare, wait_for_ring
+from rounds import compare
+from sidecars import wait_for_ring
 
 KEYS = int(os.environ.get("KEYS") or 1_000_000)
 STATE_BYTES = 2000

@@ -10,17 +10,33 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
-from pathlib import Path
+from itertools import cycle
 from statistics import median, quantiles
 from typing import Any
 from urllib.request import urlopen
 
-from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
+from ground import (
+    BARE,
+    HERE,
+    PROGRAM,
+    ROOT,
+    Ground,
+    ProductionGround,
+    Ring,
+    cpu_seconds,
+    free_port,
+    kill_descendants,
+    number_in,
+    output,
+    resident_bytes,
+    wait_for,
+)
 from pages import report
-from restate import start_restate
+from restate import NODE, start_restate
+from rounds import MICROS, ROUNDS, compare
+from sidecars import create_stream, production_flags, require_quorum, wait_for_ring
 from state_disk import disk, starts
 from watchers import connect, encode_call, open_watch, read_event, read_reply, watching
-from workers import MICROS, ROUNDS, compare, create_stream, production_flags, require_quorum, wait_for_ring
 
 SECONDS = 2
 # Each key is read three times.
@@ -49,17 +65,22 @@ def post_rate(port: int, path: str, connections: int, keys: int, body: str) -> f
 
 
 def start_sidecars(
-    ground: Ground, ring: str, example: str, *flags: str, program: str = PROGRAM
+    ground: Ground, ring: str, example: str, *flags: str, program: str = PROGRAM, node_js: str = "node"
 ) -> dict[str, tuple[int, int]]:
-    """Returns the ports of each sidecar and its worker."""
+    """Returns the ports of each sidecar and its worker. In a cluster, each sidecar has its own NATS server."""
     ports = {f"w{number}": (free_port(), free_port()) for number in range(3)}
+    servers = cycle(ground.nats.split(","))
+
     for name, (port, worker_port) in ports.items():
-        node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
+        node = ["--nats", next(servers), "--platform", ring, "--node", name, "--http", f":{port}"]
         if "--state" in flags:
             node += production_flags(ground)
 
-        worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", "node", ROOT / "examples/workers" / example]
-        ground.start(program, "sidecar", *node, *flags, *worker)
+        worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", node_js, ROOT / "examples/workers" / example]
+        supervisor_pid = ground.start(program, "sidecar", *node, *flags, *worker)
+
+        # A node that outlives its supervisor drains, and writes into the folder while that is removed.
+        ground.callback(kill_descendants, supervisor_pid)
 
     wait_for_ring(ground, ring, 3)
     return ports
@@ -209,8 +230,8 @@ class Bank(AnyBank):
 
     call_path = "/v1/call/{}"
 
-    def __init__(self, ground: Ground, ring: str, *flags: str, program: str = PROGRAM) -> None:
-        ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program)
+    def __init__(self, ground: Ground, ring: str, *flags: str, program: str = PROGRAM, node_js: str = "node") -> None:
+        ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program, node_js=node_js)
         self.ports = {name: port for name, (port, _) in ports.items()}
         self.port = self.ports["w0"]
         self.supervisor_pid = ground.started_pids[-len(ports)]
@@ -337,11 +358,6 @@ class Bank(AnyBank):
 
         assert len(events) >= watchers * SECONDS, "the watchers got less than an event per second"
         return rate
-
-
-def cpu_seconds(pid: int) -> float:
-    user_ticks, system_ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
 
 
 def watches() -> None:
@@ -491,8 +507,8 @@ def warm_up(*banks: AnyBank) -> None:
 
 
 def restate() -> None:
-    with Ground() as ground:
-        ours = Bank(ground, "ours")
+    with ProductionGround() as ground:
+        ours = Bank(ground, "ours", node_js=NODE)
         theirs = RestateBank(ground, syncs=False)
         warm_up(ours, theirs)
 
@@ -504,8 +520,8 @@ def restate() -> None:
         beside_restate("Completed transfers, each a call and a send", lambda bank: bank.transfer_rate("send"))
         beside_restate("Completed jobs, each with its call and its result", lambda bank: bank.transfer_rate("job"))
 
-    with Ground() as ground:
-        ours = Bank(ground, "ours", "--sync")
+    with ProductionGround() as ground:
+        ours = Bank(ground, "ours", "--sync", node_js=NODE)
         theirs = RestateBank(ground, syncs=True)
         warm_up(ours, theirs)
 

@@ -23,6 +23,7 @@ from ground import batch_bodies, number_in, output, plain_load, redis_cli, resid
 from instruction_counts import SETTINGS, instruction_table
 from pages import PAGE, build_note, write_block, write_headline
 from plot import bars, plot
+from stateful_instructions import CASES, stateful_table
 
 PROFILE_GUIDED_PROGRAM = BUILT.parent / "pgo/nats-ring"
 PRINTED_ONLY = {"Target"}
@@ -455,6 +456,10 @@ def instructions(_: Ground) -> Iterator[str]:
     yield from instruction_table(list(SETTINGS))
 
 
+def stateful(_: Ground) -> Iterator[str]:
+    yield from stateful_table(list(CASES))
+
+
 def hits(_: Ground) -> Iterator[str]:
     yield output(BUILT / "hit-ratio").strip()
 
@@ -497,12 +502,21 @@ def measure(group: Callable[[Ground], Iterator[str]]) -> list[str]:
     return lines
 
 
-def check(settings: list[str]) -> None:
-    if not set(settings) <= set(SETTINGS):
-        sys.exit(f"the settings are {', '.join(SETTINGS)}")
+def checked_tables(names: list[str]) -> Iterator[str]:
+    if settings := [name for name in names if name in SETTINGS]:
+        yield from instruction_table(settings)
+        yield ""
+
+    if cases := [name for name in names if name in CASES]:
+        yield from stateful_table(cases)
+
+
+def check(names: list[str]) -> None:
+    if not set(names) <= {*SETTINGS, *CASES}:
+        sys.exit(f"the settings are {', '.join([*SETTINGS, *CASES])}")
 
     has_missed = False
-    for line in instruction_table(settings):
+    for line in checked_tables(names):
         print(line, flush=True)
         has_missed |= MISSED in line
 
@@ -512,14 +526,14 @@ def check(settings: list[str]) -> None:
 
 def main() -> None:
     if sys.argv[1:2] == ["--check"]:
-        check(sys.argv[2:] or list(SETTINGS))
+        check(sys.argv[2:] or [*SETTINGS, *CASES])
         return
-    tables = [redis, plain, crashes, sizes, log, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, cores, hits]
+    tables = [redis, plain, crashes, sizes, log, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, stateful, cores, hits]
     groups = {group.__name__: group for group in tables}
     names = sys.argv[1:] or [*groups, "plots"]
     # Only on request, because it needs a further build.
     groups["pgo"] = pgo
-    if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "go", "valgrind"] if not shutil.which(tool)]:
+    if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "go", "node", "valgrind"] if not shutil.which(tool)]:
         sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk, redis-server and valgrind")
     if not set(names) <= {*groups, "plots"}:
         sys.exit(f"the groups are {', '.join(groups)} and plots")

@@ -1,8 +1,6 @@
 """Measures stream consumers and the sidecar beside their baselines. Arguments select parts: see PARTS."""
 
 import json
-import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -13,10 +11,12 @@ from statistics import median
 from typing import NamedTuple
 from urllib.request import urlopen
 
-from ground import BARE, HERE, PROGRAM, ROOT, Ground, free_port, number_in, output, wait_for
+from beside_kafka import kafka
+from ground import BARE, HERE, PROGRAM, ROOT, Ground, cpu_seconds, free_port, number_in, output, wait_for
 from pages import report
+from rounds import MICROS, RATE, ROUNDS, compare, ratio_of, report_rounds
+from sidecars import attach_sidecar, connect_publisher, create_stream, require_quorum, wait_for_ring
 
-ROUNDS = int(os.environ.get("ROUNDS") or 5)
 BACKLOG = 300_000
 # A slower contender is stopped after this long, and rated by the messages that it has handled.
 TURN_SECONDS = 10
@@ -30,8 +30,6 @@ CALL_KINDS = {
 }
 PLAIN_RUST = "One async-nats consumer"
 PLAIN_NODE = "One nats.js consumer"
-RATE = "{:,.0f}/s"
-MICROS = "{:,.0f} µs"
 
 
 class Member:
@@ -66,20 +64,6 @@ def wait_for_count(members: list[Member], count: int, seconds: float) -> bool:
     return handled(members) >= count
 
 
-def create_stream(ground: Ground, retention: str = "limits") -> None:
-    settings = ["--subjects", "bench.*", "--retention", retention, "--defaults"]
-    output("nats", "-s", ground.nats, "stream", "add", "BENCH", *settings)
-
-
-def wait_for_ring(ground: Ground, ring: str, nodes: int) -> None:
-    def is_at_rest() -> bool:
-        status = json.loads(output(PROGRAM, "status", "--json", "--nats", ground.nats, "--platform", ring))
-        owners = sum(node["owned"] > 0 for node in status["nodes"])
-        return bool(status["healthy"] and status["at_rest"] and owners == nodes)
-
-    wait_for(f"{ring} is at rest", is_at_rest)
-
-
 def start_ring(ground: Ground) -> list[Member]:
     members = [Member(ground, BARE, "workers", "member", ground.nats, "ring", f"m{n}", 0) for n in range(3)]
     wait_for_ring(ground, "ring", 3)
@@ -92,50 +76,8 @@ def spread(values: list[float], digits: int = 2) -> str:
     return f"{median(values):,.{digits}f} ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
 
 
-def ratio_of(results: list[float], baselines: list[float]) -> str:
-    ratios = [result / baseline for result, baseline in zip(results, baselines, strict=True)]
-    return f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
-
-
-def report_rounds(name: str, results: list[float], beside: str, baselines: list[float], unit: str) -> None:
-    report(name, unit.format(median(results)), beside, unit.format(median(baselines)), ratio_of(results, baselines))
-
-
-def compare(
-    name: str, ours: Callable[[], float], beside: str, baseline: Callable[[], float], unit: str = RATE
-) -> None:
-    """Runs both sides in turns, after one round that warms them up."""
-    rounds = [(ours(), baseline()) for _ in range(ROUNDS + 1)][1:]
-    results, baselines = ([pair[side] for pair in rounds] for side in (0, 1))
-
-    report_rounds(name, results, beside, baselines, unit)
-
-
-def production_flags(ground: Ground) -> list[str]:
-    """The settings that the guide asks of a stateful sidecar."""
-    return ["--consistency", "quorum", "--data-dir", tempfile.mkdtemp(dir=ground.folder)]
-
-
-def require_quorum(ground: Ground, ring: str) -> None:
-    output(PROGRAM, "consistency", "quorum", "--nats", ground.nats, "--platform", ring)
-
-
 def server_cpu_seconds(ground: Ground) -> float:
-    pid = output("pgrep", "-f", f"nats-server.*{ground.folder}").strip()
-    fields = Path(f"/proc/{pid}/stat").read_text().split()
-    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
-
-
-def attach_sidecar(ground: Ground, ring: str, name: str, worker_port: int, *flags: str) -> int:
-    """Returns the sidecar's port."""
-    port = free_port()
-    node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
-    if "--state" in flags:
-        node += production_flags(ground)
-
-    ground.start(PROGRAM, "sidecar", *node, "--worker", f"http://127.0.0.1:{worker_port}", "--consume", "BENCH", *flags)
-
-    return port
+    return cpu_seconds(int(output("pgrep", "-f", f"nats-server.*{ground.folder}")))
 
 
 def start_sidecar(ground: Ground, name: str) -> Member:
@@ -243,20 +185,6 @@ def batches() -> None:
 
     report_turns("Messages to Node.js workers, in batches", turns["batches"], PLAIN_NODE, turns["plain"])
     report_turns("Messages to Node.js workers with `--state`", turns["state"], PLAIN_NODE, turns["plain"])
-
-
-def connect_publisher(ground: Ground) -> Callable[[int, object], None]:
-    """Returns a function that publishes JSON for a key."""
-    port = int(ground.nats.rpartition(":")[2])
-    connection = ground.enter_context(socket.create_connection(("127.0.0.1", port), timeout=10))
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connection.sendall(b'CONNECT {"verbose":false}\r\n')
-
-    def publish(key: int, body: object) -> None:
-        text = json.dumps(body)
-        connection.sendall(f"PUB bench.k{key} {len(text)}\r\n{text}\r\n".encode())
-
-    return publish
 
 
 def sqlite_rate(ground: Ground, source: str, backlog: int) -> Callable[[], float]:
@@ -422,7 +350,8 @@ def memory() -> None:
 
 
 PARTS = {
-    part.__name__: part for part in (throughput, batches, sqlite, idle, retention, prepared, calls, failover, memory)
+    part.__name__: part
+    for part in (throughput, batches, sqlite, idle, retention, prepared, calls, failover, memory, kafka)
 }
 
 if __name__ == "__main__":

@@ -4,13 +4,16 @@ import functools
 import os
 import re
 from pathlib import Path
+from statistics import mode
 
 from ground import PROGRAM, ROOT, output
 
 PAGE = ROOT / "docs/reference/performance.md"
 BENCHMARKS_PAGE = ROOT / "benches/README.md"
 README = ROOT / "README.md"
-NOTE_PATTERN = r"(?m)^Measured with .*$"
+# The note below a table. It is a comment if the page's common note says the same.
+NOTE_PATTERN = r"(?m)^(?:<!-- )?(Measured with .*\.)(?: -->)?$"
+COMMON_NOTE_START = "Unless a note says otherwise, tables were "
 # The rows of PAGE that the README repeats.
 HEADLINE_ROWS = {
     "Stateful workers": [
@@ -45,6 +48,19 @@ def build_note() -> str:
     return f"Measured with the {build} build of {version}, on {os.cpu_count()} cores ({processor})."
 
 
+def write_page(page: Path, text: str) -> None:
+    """States the most frequent note once, if the page has a place for it, and hides it below the tables."""
+    place = rf"(?m)^{COMMON_NOTE_START}.*$"
+
+    if re.search(place, text):
+        common = mode(re.findall(NOTE_PATTERN, text))
+
+        text = re.sub(place, COMMON_NOTE_START + common[0].lower() + common[1:], text)
+        text = re.sub(NOTE_PATTERN, lambda note: f"<!-- {note[1]} -->" if note[1] == common else note[1], text)
+
+    page.write_text(text)
+
+
 def write_block(name: str, lines: list[str]) -> None:
     """Replaces the text between the comments `make NAME` and `end`, on the page that has them."""
     place = rf"(?s)(<!-- make {name} -->).*?(<!-- end -->)"
@@ -54,7 +70,7 @@ def write_block(name: str, lines: list[str]) -> None:
     if blocks != 1:
         raise LookupError(f"{page} has {blocks} places for {name}")
 
-    page.write_text(text)
+    write_page(page, text)
 
 
 def report(name: str, *cells: str) -> None:
@@ -69,7 +85,7 @@ def report(name: str, *cells: str) -> None:
     if len(after) != 1:
         raise LookupError(f"{PAGE} has {len(after)} rows '{name}'")
 
-    PAGE.write_text(before + row + re.sub(NOTE_PATTERN, build_note(), after[0], count=1))
+    write_page(PAGE, before + row + re.sub(NOTE_PATTERN, build_note(), after[0], count=1))
     write_headline()
 
 

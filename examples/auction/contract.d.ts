@@ -98,7 +98,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Handle a message of the consumed stream */
+        /**
+         * Handle a message of the consumed stream
+         * @description With messages_per_turn in the health response, the body is a MessageListTurn instead
+         */
         post: operations["message"];
         delete?: never;
         options?: never;
@@ -115,7 +118,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Handle a batch of messages, if the health response asks for batches */
+        /**
+         * Handle a batch of messages, if the health response asks for batches
+         * @description With messages_per_turn in the health response, each item is a MessageListTurn instead
+         */
         post: operations["messages"];
         delete?: never;
         options?: never;
@@ -141,6 +147,8 @@ export interface components {
             results?: string | null;
             /** @description The largest batch of messages that the worker takes */
             batch?: number | null;
+            /** @description Asks for a list of up to this many of a key's messages in each turn. Needs release 0.8 */
+            messages_per_turn?: number | null;
             /**
              * @description Makes a null in a result the same as an omitted field, as generated types need
              * @enum {string}
@@ -234,6 +242,26 @@ export interface components {
             result?: unknown;
         };
         MessageTurn: components["schemas"]["Turn"] & {
+            /** @description Any JSON, or null if the message was empty */
+            body?: unknown;
+            /** @description Replaces body, if that is not JSON */
+            body_base64?: string;
+            subject: string;
+            /** Format: int64 */
+            sequence: number;
+            /** Format: date-time */
+            timestamp: string;
+            headers: {
+                [key: string]: string;
+            };
+        };
+        MessageListTurn: components["schemas"]["Turn"] & {
+            /** @description The key's next messages, in stream order. There is at least one */
+            messages: components["schemas"]["ListedMessage"][];
+        };
+        ListedMessage: {
+            /** @description The same if the message is handled again, unlike the turn's */
+            id: string;
             /** @description Any JSON, or null if the message was empty */
             body?: unknown;
             /** @description Replaces body, if that is not JSON */

@@ -170,6 +170,11 @@ impl ConsumerContext {
         was_queued
     }
 
+    /// Whether an attempt that ends now has taken only a small part of its time limit.
+    pub(super) fn is_prompt(&self, started_at: Time) -> bool {
+        self.congestion().is_prompt(self.clock.now().since(started_at))
+    }
+
     /// `None` unless the partition's state was imported.
     pub(super) fn origin(&self, grant: &Grant) -> Result<Option<StreamOrigin>, ServiceError> {
         self.positions.as_ref().map_or(Ok(None), |store| store.origin(grant))

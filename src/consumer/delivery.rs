@@ -33,6 +33,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const BATCHED_ATTEMPTS_MAX: u32 = 3;
 const REASON_MAX_CHARS: usize = 200;
 const KEY_MAX_CHARS: usize = 128;
+const GROUP_FAILED: &str =
+    "a turn of several messages failed; repeating them one per turn. If they were too many, lower messages_per_turn";
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The failed attempts of one message on this owner.
@@ -105,7 +107,8 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
             }
 
             if has_failed {
-                partition.warn("a turn of several messages failed; repeating them one per turn", &error.to_string());
+                let reason = format!("{error} ({} messages of key '{}')", group.len(), key_start(&message));
+                partition.warn(GROUP_FAILED, &reason);
                 partition.consumer.record_batch_failure(started_at);
 
                 message.attempt -= 1;
@@ -127,7 +130,12 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
         let error = match result {
             Ok(count) => {
                 partition.consumer.handled.fetch_add(count as u64, Ordering::Relaxed);
-                last_sequence = group.map_or(last_sequence, |group| group[count - 1].sequence);
+
+                if let Some(group) = group {
+                    last_sequence = group[count - 1].sequence;
+                    group::record_success(partition, lane, count, started_at);
+                }
+
                 break;
             }
             Err(error) => error,
@@ -166,9 +174,13 @@ async fn wait_for_room(
 }
 
 fn blockage_of(lane: LaneId, message: &StreamMessage, error: String) -> BlockedMessage {
-    let key = message.key.chars().take(KEY_MAX_CHARS).collect();
+    let key = key_start(message);
 
     BlockedMessage { lane, sequence: message.sequence, timestamp_nanos: message.timestamp_nanos, key, error }
+}
+
+fn key_start(message: &StreamMessage) -> String {
+    message.key.chars().take(KEY_MAX_CHARS).collect()
 }
 
 fn is_batch_failure(error: &BoxError) -> bool {

@@ -11,6 +11,7 @@ use super::checkpoint::LaneId;
 use super::context::PartitionContext;
 use super::handler::StreamMessage;
 use crate::service::{BoxError, Grant};
+use crate::types::Time;
 
 /// The most messages that a handler may ask for.
 pub(crate) const MESSAGES_PER_TURN_MAX: usize = 1000;
@@ -33,12 +34,13 @@ pub(super) fn collect(
     lane: LaneId,
     first: &StreamMessage,
 ) -> Option<Arc<[StreamMessage]>> {
-    let limit = partition.consumer.messages_per_turn();
-    if limit == 1 || first.needs_own_turn || first.key.is_empty() {
+    let declared = partition.consumer.messages_per_turn();
+    if declared == 1 || first.needs_own_turn || first.key.is_empty() {
         return None;
     }
 
-    let progress = partition.progress();
+    let mut progress = partition.progress();
+    let limit = progress.scheduler.group_limit(lane)?.messages().min(declared);
 
     // Keys whose hashes collide share a lane.
     let later = progress.scheduler.waiting(lane).take_while(|message| message.key == first.key);
@@ -50,9 +52,23 @@ pub(super) fn collect(
     (count > 1).then(|| candidates.take(count).map(with_attempt).collect())
 }
 
-/// Gives each of the group's messages a turn and a request of its own.
+/// Lets the key's next group be larger, if this many messages have taken only a small part of the time limit.
+pub(super) fn record_success(partition: &PartitionContext, lane: LaneId, messages: usize, started_at: Time) {
+    if partition.consumer.is_prompt(started_at)
+        && let Some(limit) = partition.progress().scheduler.group_limit(lane)
+    {
+        limit.record_prompt_success(messages);
+    }
+}
+
+/// Gives each of the group's messages a turn and a request of its own, and makes the key's next groups smaller.
 pub(super) fn split(partition: &PartitionContext, lane: LaneId, first: &mut StreamMessage, group: &[StreamMessage]) {
     let mut progress = partition.progress();
+
+    if let Some(limit) = progress.scheduler.group_limit(lane) {
+        limit.record_failure(group.len());
+    }
+
     let later = progress.scheduler.waiting_mut(lane).take(group.len() - 1);
 
     for message in std::iter::once(first).chain(later) {

@@ -31,7 +31,7 @@
 //! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
 //!   calls the handler, with retries, and `congestion` limits those calls. One that keeps failing goes to the dead
 //!   `letters`. Their shared state is in `context`. A sidecar's handler can send several messages in a `batch`.
-//!   With state, a key's messages can share a turn, as a `group`.
+//!   With state, a key's messages can share a turn, as a `group`, whose size `group_limit` adapts.
 //! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions'
 //!   `tasks` from the ring's hooks. `in_memory` starts one in the simulation.
 //! - `monitor` watches the streams and the node's progress, and keeps the `notes` on missed messages and blocked keys
@@ -45,6 +45,7 @@ mod context;
 mod delivery;
 mod error;
 mod group;
+mod group_limit;
 mod handler;
 #[cfg(feature = "testing")]
 pub(crate) mod in_memory;

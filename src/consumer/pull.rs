@@ -18,7 +18,7 @@ use super::jetstream::consumers::CONSUMER_NOT_FOUND;
 use super::jetstream::names::AckSubject;
 use super::jetstream::responses::ConsumerInfo;
 use super::jetstream::stream::StreamInfo;
-use super::pull_size::{PULL_BYTES, next_scale};
+use super::pull_size::{PULL_BYTES, SCALE_MAX, next_scale};
 use crate::connect::{PullInbox, Pulled, StreamDelivery};
 
 const PULL_EXPIRY: Duration = Duration::from_secs(2);
@@ -267,10 +267,11 @@ impl<'a> Puller<'a> {
         if end == PullEnd::ByteLimit {
             self.is_next_large = pull.bytes == PULL_BYTES * self.scale;
 
-            // A pull that a large message has ended early says nothing about the link.
-            if pull.bytes < PULL_BYTES / 2 {
-                self.adapt_scale(pull.sent_at);
-            }
+            // A pull that a large message has ended early does not show that the link could carry more.
+            let scale_max = if pull.bytes < PULL_BYTES / 2 { SCALE_MAX } else { self.scale };
+
+            self.adapt_scale(pull.sent_at);
+            self.scale = self.scale.min(scale_max);
         } else if end == PullEnd::Failed {
             self.problem = Some(format!("a pull request to {} ended with {status}", self.address));
             self.check_at = Instant::now() + PULL_RETRY_DELAY;

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::{Checkpoint, LaneId};
+use super::group_limit::GroupLimit;
 use crate::types::{AttemptRecord, Time};
 
 /// The buffer that a partition has whatever the others use.
@@ -71,11 +72,14 @@ struct KeyLane<T> {
     blocked_by: Option<Box<BlockedMessage>>,
     /// Set from the first failure of the head.
     failure: Option<Box<FailingMessage>>,
+    group_limit: GroupLimit,
 }
 
 impl<T> KeyLane<T> {
     fn new(accepted: u64) -> Self {
-        Self { head: None, waiting: VecDeque::new(), accepted, shed: 0, blocked_by: None, failure: None }
+        let group_limit = GroupLimit::default();
+
+        Self { head: None, waiting: VecDeque::new(), accepted, shed: 0, blocked_by: None, failure: None, group_limit }
     }
 
     fn is_idle(&self) -> bool {
@@ -185,6 +189,11 @@ impl<T> Scheduler<T> {
 
     pub(super) fn waiting_mut(&mut self, id: LaneId) -> impl Iterator<Item = &mut T> {
         self.lanes.get_mut(&id).into_iter().flat_map(|lane| &mut lane.waiting).map(|(_, message)| message)
+    }
+
+    /// A lane forgets its limit once it has no message left.
+    pub(super) fn group_limit(&mut self, id: LaneId) -> Option<&mut GroupLimit> {
+        self.lanes.get_mut(&id).map(|lane| &mut lane.group_limit)
     }
 
     /// Like `finish`, if the lane's waiting messages up to `sequence` have finished together with the running one.

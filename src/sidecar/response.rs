@@ -101,7 +101,8 @@ pub(super) fn check_batch_route(status: StatusCode) -> Result<(), ServiceError> 
     }
 
     let status = status.as_u16();
-    let message = format!(r#"the worker responded with {status} to POST /messages: add that route, or remove "batch""#);
+    let advice = r#"add that route, or remove "batch"; a handler must reject a message with another status"#;
+    let message = format!("the worker responded with {status} to POST /messages: {advice}");
 
     Err(ServiceError::new(ErrorCode::Unavailable, message))
 }

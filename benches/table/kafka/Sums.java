@@ -34,6 +34,8 @@ final class Sums implements AutoCloseable {
         settings.put(StreamsConfig.PROCESSING_GUARANTEE_CONFIG, StreamsConfig.EXACTLY_ONCE_V2);
         settings.put(StreamsConfig.REPLICATION_FACTOR_CONFIG, 3);
         settings.put(StreamsConfig.NUM_STREAM_THREADS_CONFIG, Runtime.getRuntime().availableProcessors());
+        // An idle thread commits only between two polls, which last 100 ms by default.
+        settings.put(StreamsConfig.POLL_MS_CONFIG, 10);
         // The default of 16 KiB would split the changes of one commit into many requests.
         settings.put(StreamsConfig.producerPrefix("batch.size"), 256 * 1024);
 

@@ -350,12 +350,15 @@ impl StatefulWorker {
     }
 
     /// Adopts the worker's current operations, and returns the meaning of its nulls.
-    async fn refresh_operations(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
+    async fn refresh_health(&self) -> Result<Nulls, ServiceError> {
         let connections = self.link.pool.connections_opened();
         let response = self.link.probe(self.limits.timeout).await;
 
-        self.adopt(response, connections).map_err(|error| {
-            let error = not_executed(&error.to_string());
+        self.adopt(response, connections).map_err(|error| not_executed(&error.to_string()))
+    }
+
+    async fn refresh_operations(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
+        self.refresh_health().await.map_err(|error| {
             if is_repeatable_call(input) { TurnError::Interrupted(error) } else { TurnError::Failed(error) }
         })
     }
@@ -394,11 +397,13 @@ impl StatefulWorker {
                 let checked = self.check_not_stopping(input, &response).await;
                 trial.end(if checked.is_ok() { Evidence::Survived } else { if_unhealthy });
 
-                if is_message && checked.is_ok() {
-                    self.refresh_message_form(response.status()).await;
+                checked?;
+
+                if is_message {
+                    self.refresh_message_form(&response).await.map_err(TurnError::Failed)?;
                 }
 
-                checked.map(|()| response)
+                Ok(response)
             }
             Err(error) => {
                 let (evidence, error) = self.judge_failure(input, &trial, &error);

@@ -139,11 +139,13 @@ impl TurnExchange {
 
         // The caller's own body may be tiny.
         if status == StatusCode::PAYLOAD_TOO_LARGE {
-            error.message += &format!(
-                "; with the key's state, the request had {request_bytes} bytes: raise the worker's limit. This error is \
-                 recorded for a call's Idempotency-Key; before you use another, check that no earlier attempt had an \
-                 effect outside the ring"
-            );
+            error.message +=
+                &format!("; with the key's state, the request had {request_bytes} bytes: raise the worker's limit");
+
+            if path.starts_with("/call/") {
+                error.message += ". This error is recorded for a call's Idempotency-Key; before you use another, check \
+                                  that no earlier attempt had an effect outside the ring";
+            }
         }
 
         if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS { Ok(error) } else { Err(error) }

@@ -105,7 +105,7 @@ impl RecentTurns {
                 (EventKind::Send, Some(start_of(&send.operation)), Some(send.from.clone()), None)
             }
             TurnEvent::JobResult(result) => (EventKind::Result, Some(result.job.name.clone()), None, None),
-            TurnEvent::Message(messages) => (EventKind::Message, None, None, Some(messages.last().sequence)),
+            TurnEvent::Message(messages) => (EventKind::Message, None, None, Some(messages.first().sequence)),
         };
 
         let attempt = input.attempt;

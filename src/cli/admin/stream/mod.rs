@@ -1,5 +1,6 @@
 //! The `stream` command: shows and controls a ring's progress in its stream, and redrives its dead letters.
 
+mod pause;
 mod status;
 
 use clap::{Args, Subcommand};
@@ -37,7 +38,7 @@ enum StreamCommand {
     Status(ClientArgs),
     /// Give up one message, or all before a position, as if handled; a running attempt can still take effect
     Skip(SkipArgs),
-    /// Start no further messages until the stream is resumed
+    /// Start no further messages until the stream is resumed, and wait for the running ones
     Pause(ClientArgs),
     /// Continue after a pause
     Resume(ClientArgs),
@@ -114,6 +115,10 @@ async fn send(client: &ClientArgs, command: RelayCommand) -> CommandResult {
     let ring = &client.platform;
     let bus = client.bus().await?;
     let state = command_relay(&*bus, ring, command, client.timeout()).await?;
+
+    if matches!(command, RelayCommand::Pause) {
+        pause::wait_for_running_messages(client).await;
+    }
 
     let mut output = client.output();
     let stream = &state.stream;

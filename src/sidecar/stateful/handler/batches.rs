@@ -74,7 +74,7 @@ impl StatefulWorker {
 
         match self.link.exchange_repeatable(&self.link.instance(), request, RESPONSE_MAX_BYTES, &[], None).await {
             Ok(response) => {
-                self.refresh_message_form(response.status()).await;
+                self.refresh_message_form(&response).await?;
                 results_of(response, &body, &items)
             }
             Err(error) if error.kind == ExchangeErrorKind::NotSent => Err(not_executed(&error.reason)),

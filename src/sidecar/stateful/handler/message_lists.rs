@@ -1,8 +1,8 @@
 //! Keeps a list of stream messages from a worker that does not expect one, or that the list has crashed.
 
-use std::time::Duration;
-
-use hyper::StatusCode;
+use bytes::Bytes;
+use hyper::header::CONNECTION;
+use hyper::{Response, Version};
 
 use super::StatefulWorker;
 use crate::service::ServiceError;
@@ -10,22 +10,19 @@ use crate::sidecar::contract::not_executed;
 use crate::sidecar::suspects::Trial;
 use crate::state::{RawHandler, TurnError, TurnEvent, TurnInput, TurnMessages};
 
-/// The check may wait behind other requests, and uses up the time of a turn that has finished.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-
 impl StatefulWorker {
     /// Call this with the response to stream messages. A deploy may just have turned `messages_per_turn` on or off.
-    pub(super) async fn refresh_message_form(&self, status: StatusCode) {
-        let may_have_misread = self.messages_per_turn().is_some() || !status.is_success();
-        if self.is_checked() || !may_have_misread {
-            return;
+    pub(super) async fn refresh_message_form(&self, response: &Response<Bytes>) -> Result<(), ServiceError> {
+        if self.is_checked() {
+            return Ok(());
         }
 
-        let connections = self.link.pool.connections_opened();
-        let response = Box::pin(self.link.probe(REFRESH_TIMEOUT)).await;
+        // A worker that has never asked for lists would otherwise get a health check after each of its messages.
+        if self.messages_per_turn().is_none() && response.status().is_success() && closes_connection(response) {
+            return Ok(());
+        }
 
-        // The supervisor reports a check that fails.
-        let _ = self.adopt(response, connections);
+        Box::pin(self.refresh_health()).await.map(drop)
     }
 
     /// Fails if the worker now expects the other form. It may have responded without seeing any message.
@@ -35,6 +32,13 @@ impl StatefulWorker {
         }
 
         Err(TurnError::Failed(not_executed(r#"the worker has added or removed "messages_per_turn" during the turn"#)))
+    }
+}
+
+fn closes_connection(response: &Response<Bytes>) -> bool {
+    match response.headers().get(CONNECTION) {
+        Some(value) => value.as_bytes().eq_ignore_ascii_case(b"close"),
+        None => response.version() == Version::HTTP_10,
     }
 }
 

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
 use super::streams::{CONSUME, ONE, ring_with_orders};
-use crate::workers::fixture::{LIMIT, shows, until};
+use crate::workers::fixture::{LIMIT, get, shows, until};
 
 const REQUEST_MAX_BYTES: usize = 96 * 1024;
 const LETTERS: &str = "--dead-letter dead.x --max-attempts 1";
@@ -152,6 +152,46 @@ async fn one_bad_message_among_20000_is_the_only_dead_letter_and_later_turns_are
     }
 }
 
+#[tokio::test]
+async fn lists_that_are_too_long_for_the_worker_become_shorter() {
+    let mut ring = ring_with_letters().await;
+    ring.billing.publish_burst("orders.a", ONE, 2000).await;
+
+    start(&mut ring, 100, LETTERS, "LIST_LIMIT=10").await;
+    ring.wait_for_state("w1", "a", json!(2000)).await;
+
+    let single_turns = lists(&ring, "a").iter().filter(|turn| turn.sequences.len() == 1).count();
+    assert!(single_turns < 1000, "{single_turns}");
+}
+
+#[tokio::test]
+async fn a_backlog_starts_with_a_short_list() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.publish_burst("orders.a", ONE, 500).await;
+
+    start(&mut ring, 1000, "", "").await;
+    ring.wait_for_state("w1", "a", json!(500)).await;
+
+    let turns = lists(&ring, "a");
+    let first_list = turns.iter().find(|turn| turn.sequences.len() > 1).unwrap();
+    assert!(first_list.sequences.len() <= 32, "{turns:?}");
+}
+
+/// An export after the pause must have all effects, or the next ring would repeat them under other IDs.
+#[tokio::test]
+async fn a_pause_returns_once_the_running_turn_has_ended() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.publish_burst("orders.a", r#"{"by":1,"sleep":0.3}"#, 100).await;
+
+    start(&mut ring, 10, "", "").await;
+    until("a list is running", || lists(&ring, "a").iter().any(|turn| turn.sequences.len() > 5)).await;
+    ring.billing.run("stream pause", 0).await;
+
+    let started: usize = lists(&ring, "a").iter().map(|turn| turn.sequences.len()).sum();
+    let metrics = get(ring.node("w1"), "/metrics").await.text();
+    assert!(metrics.contains(&format!("consumer_messages_total {started}\n")), "{started}");
+}
+
 async fn assert_only_letter(poison: &str, flags: &str, environment: &str) {
     let mut ring = ring_with_letters().await;
     ring.billing.publish_burst("orders.a", ONE, 20).await;
@@ -221,7 +261,7 @@ async fn a_rebuild_that_groups_the_messages_differently_gives_no_other_message_a
 
 #[tokio::test]
 async fn no_message_is_lost_when_a_reloaded_worker_adds_or_removes_the_setting() {
-    for environment in TRANSPORTS {
+    for environment in TRANSPORTS.into_iter().chain(["HEALTH_DELAY=0.7"]) {
         let mut ring = ring_with_letters().await;
         start(&mut ring, 10, LETTERS, environment).await;
 

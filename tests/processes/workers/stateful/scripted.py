@@ -10,8 +10,9 @@ of the health response, and the file `results` sets that field.
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 
 The file `messages_per_turn` sets that field of the health response. The worker then runs each message of a list like a
-turn, and appends a line about the list to the file `lists`. Without the setting, it sees no message in a list. When the
-setting changes, the worker closes its connections, as a server does that reloads its code.
+turn, and appends a line about the list to the file `lists`. It sees no message in the form that it does not expect. When
+the setting changes, the worker closes its connections, as a server does that reloads its code. LIST_LIMIT makes longer
+lists fail, and HEALTH_DELAY delays the health response by that many seconds.
 """
 
 import gzip
@@ -82,6 +83,7 @@ class Handler(BaseHTTPRequestHandler):
         if status != 200:
             print("failing a health check", flush=True)
 
+        time.sleep(float(os.environ.get("HEALTH_DELAY", 0)))
         self.respond(500 if time.monotonic() < Handler.unhealthy_until else status, json.dumps(offered))
 
     def do_POST(self):
@@ -174,6 +176,9 @@ class Handler(BaseHTTPRequestHandler):
         with open(CONTROL / "lists", "a") as file:
             file.write(json.dumps(record) + "\n")
 
+        if len(messages) > int(os.environ.get("LIST_LIMIT", len(messages))):
+            return 500, "{}"
+
         if messages[-1].get("body") == "keep the turn":
             return 200, json.dumps({"state": {**turn, "messages": messages}})
 
@@ -195,7 +200,7 @@ class Handler(BaseHTTPRequestHandler):
         if "messages" in turn:
             return self.run_list(turn)
 
-        return (500, "{}") if "sequence" in turn and self.messages_per_turn else self.run_event(text)
+        return (200, "{}") if "sequence" in turn and self.messages_per_turn else self.run_event(text)
 
     def run_event(self, text):
         turn = json.loads(text)

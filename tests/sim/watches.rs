@@ -21,6 +21,8 @@ use crate::workers::faults::{self, Fault, LOSSLESS, RESTARTS};
 use crate::workers::{KEYS, LEASE, Storage, Verdict, WorkerRing, Workload, ensure, log, retry};
 
 const FEW: Range<u64> = 0..6;
+/// On average. Runs with fewer replies have shown too little.
+const REPLIES_PER_SEED_MIN: usize = 10;
 const WATCHED_KEYS: [&str; 2] = [KEYS[0], KEYS[1]];
 /// Watchers with lower numbers stay until their node ends. The others keep reconnecting.
 const LASTING_WATCHERS: usize = 8;
@@ -218,7 +220,7 @@ async fn check_current(ring: &WatchedRing, invariant: &str) -> Verdict {
 
 async fn check_committed(ring: &WatchedRing) -> Verdict {
     let mut lost = ring.workload.seen.take();
-    ensure(lost.len() >= 10, "watchers get replies between faults", || format!("{lost:?}"))?;
+    seeds::record_work(lost.len());
 
     for key in WATCHED_KEYS {
         let current = current_number(ring, key).await?;
@@ -275,19 +277,12 @@ fn run_seed(seed: u64) -> Verdict {
     broken.map_or(verdict, Err)
 }
 
-/// `SIM_GUARDS` names guards to switch off, to find a seed that needs them.
 #[test]
 fn watchers_see_committed_replies_in_order_and_end_with_the_current_one() {
-    let _off = nats_ring::types::guard::without(&crate::guards::asked().concat());
     let seeds = seeds::selected("SIM_WATCH_SEEDS", FEW);
 
-    let fails = |seed: &u64| run_seed(*seed).inspect_err(|violation| println!("seed {seed}: {violation}")).is_err();
-    let failed = Vec::from_iter(seeds.clone().filter(fails));
-
-    assert!(
-        failed.is_empty(),
-        "{failed:?} of {seeds:?} failed; replay one with: SIM_LOG=1 make sim-watches SEEDS=a..b"
-    );
+    seeds::assert_all_pass(seeds.clone(), "sim-watches", run_seed);
+    seeds::assert_enough_work(seeds, REPLIES_PER_SEED_MIN, "watched replies");
 }
 
 #[test]

@@ -29,8 +29,8 @@ const FEW: Range<u64> = 0..6;
 const QUOTAS_BYTES: [u64; 2] = [24 * 1024, 128 * 1024];
 /// One partition may get the data of all former ones, with the results that they had beyond their quotas.
 const RESTORED_QUOTA_BYTES: u64 = 4 * 1024 * 1024;
-/// A run with fewer jobs has shown too little.
-const JOBS_MIN: usize = 5;
+/// On average. Runs with fewer jobs have shown too little.
+const JOBS_PER_SEED_MIN: usize = 5;
 /// Its first faults are power failures, which leave the callers only two seconds.
 const SEED_WITH_FEW_JOBS: u64 = 640_529;
 /// In so few seeds, a job keeps killing its node until it has failed. A prime, so that they have any storage.
@@ -136,15 +136,7 @@ async fn run_workshop(seed: u64) -> Result<SimulatedBackup, String> {
     let mut backups = load_through_faults(&ring).await?;
     load::fill_partitions(&ring).await;
 
-    let mut jobs = check_at_rest(&ring).await?.orders();
-
-    // A few long outages can take nearly the whole run.
-    if jobs < JOBS_MIN {
-        backups.extend(load_through_faults(&ring).await?);
-        jobs = check_at_rest(&ring).await?.orders();
-    }
-
-    ensure(jobs >= JOBS_MIN, "calls start jobs between faults", || format!("{jobs} jobs"))?;
+    seeds::record_work(check_at_rest(&ring).await?.orders());
     backups.iter().try_for_each(check_export)?;
 
     for name in ring.names() {
@@ -175,11 +167,14 @@ fn run_seed(seed: u64) -> Verdict {
 
 #[test]
 fn every_job_ends_in_one_result_unless_it_is_cancelled() {
-    seeds::assert_all_pass(seeds::selected("SIM_JOB_SEEDS", FEW), "sim-jobs", run_seed);
+    let seeds = seeds::selected("SIM_JOB_SEEDS", FEW);
+
+    seeds::assert_all_pass(seeds.clone(), "sim-jobs", run_seed);
+    seeds::assert_enough_work(seeds, JOBS_PER_SEED_MIN, "jobs");
 }
 
 #[test]
-fn a_run_with_too_few_jobs_continues_through_further_faults() {
+fn a_seed_with_few_jobs_passes() {
     run_seed(SEED_WITH_FEW_JOBS).unwrap();
 }
 

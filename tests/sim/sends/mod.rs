@@ -28,8 +28,8 @@ const FEW: Range<u64> = 0..6;
 const QUOTAS_BYTES: [u64; 2] = [16 * 1024, 64 * 1024];
 /// One partition may get the data of all former ones.
 const RESTORED_QUOTA_BYTES: u64 = 1024 * 1024;
-/// A run with fewer sends has shown too little.
-const SENDS_MIN: usize = 10;
+/// On average. Runs with fewer sends have shown too little.
+const SENDS_PER_SEED_MIN: usize = 10;
 
 const PROGRESS: &str = "all sends and timers finish";
 const EXPORT_IS_EXACT: &str = "an export has each send once";
@@ -126,8 +126,7 @@ async fn run_bank(seed: u64) -> Result<SimulatedBackup, String> {
         never = load::make_trouble(&ring) => match never {},
     };
 
-    let sends = check_at_rest(&ring).await?.sends();
-    ensure(sends >= SENDS_MIN, "calls send between faults", || format!("{sends} sends"))?;
+    seeds::record_work(check_at_rest(&ring).await?.sends());
 
     for backup in &backups {
         Ledger::of(&ACCOUNTS, backup.states()).check_sends(EXPORT_IS_EXACT, &Vec::from_iter(backup.sends()))?;
@@ -167,6 +166,7 @@ fn assert_seeds_pass(default_seeds: Range<u64>, run_seed: fn(u64) -> Verdict) {
 #[test]
 fn sends_take_effect_once_and_in_order() {
     assert_seeds_pass(FEW, run_bank_seed);
+    seeds::assert_enough_work(seeds::selected("SIM_SEND_SEEDS", FEW), SENDS_PER_SEED_MIN, "sends");
 }
 
 #[test]

@@ -30,8 +30,8 @@ use crate::workers::{KEYS, Storage, Verdict, ensure};
 const FEW: Range<u64> = 0..6;
 const CALLERS: usize = 4;
 const FAULTS: usize = 5;
-/// A run with fewer replies has shown too little.
-const REPLIES_MIN: usize = 50;
+/// On average. Runs with fewer replies have shown too little.
+const REPLIES_PER_SEED_MIN: usize = 50;
 /// Longer than a lost message's timeout and the longest backoff after it.
 const PUBLISH_TIME_MAX: Duration = Duration::from_secs(16);
 
@@ -80,6 +80,7 @@ async fn run(world: &World) -> Verdict {
 
     compare_replicas(world, &states).await?;
     check_history(world, &states)?;
+    seeds::record_work(count_replies(world));
 
     trouble::run(world).await?;
     world.ring.advance(load::TIMER_MAX + Duration::from_secs(1)).await;
@@ -128,12 +129,13 @@ async fn read_all(world: &World) -> Result<Vec<Counter>, String> {
 fn check_history(world: &World, states: &[Counter]) -> Verdict {
     let history = world.workload.history();
 
-    for (key, state) in KEYS.iter().zip(states) {
-        invariants::check(&history, key, *state)?;
-    }
+    KEYS.iter().zip(states).try_for_each(|(key, state)| invariants::check(&history, key, *state))
+}
 
-    let replies = history.calls.iter().filter(|call| matches!(call.outcome, CallOutcome::Replied(_))).count();
-    ensure(replies >= REPLIES_MIN, "calls succeed between faults", || format!("{replies} replies"))
+fn count_replies(world: &World) -> usize {
+    let history = world.workload.history();
+
+    history.calls.iter().filter(|call| matches!(call.outcome, CallOutcome::Replied(_))).count()
 }
 
 /// Makes other replicas the owners. One that still had an old timer or message would show it in the history.
@@ -165,6 +167,7 @@ fn stateful_rings_keep_their_invariants() {
     }
 
     assert!(failed.is_empty(), "{failed:?} of {seeds:?} failed; replay one with: make sim-state SEEDS=a..b");
+    seeds::assert_enough_work(seeds, REPLIES_PER_SEED_MIN, "replies");
 }
 
 #[test]

@@ -9,8 +9,8 @@ from commands import Failure, Kubectl, Resource
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
-# Three for NATS, and for each ring four pods and one replacement.
-VOLUMES = 13
+# Three for NATS, four for each ring's pods, and three replacements.
+VOLUMES = 14
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from commands import Failure, Kubectl, Resource, wait_until
 
 # The names of the StatefulSets, which are also their pods' `app` labels.
-RINGS = ("nats-ring", "counters")
+WORKERS = "counters"
+RINGS = ("nats-ring", WORKERS)
 STATEFUL_SETS = ("nats", *RINGS)
 
 SCALED_PODS = 4
@@ -85,8 +86,7 @@ def kill_pod(kubectl: Kubectl) -> None:
     kubectl.run("delete", "pods", KILL, *(f"{ring}-1" for ring in RINGS))
 
 
-def lose_volume(kubectl: Kubectl) -> None:
-    pods = [f"{ring}-2" for ring in RINGS]
+def replace_volumes(kubectl: Kubectl, pods: list[str], stop_pods: Callable[[], object]) -> None:
     claims = ["persistentvolumeclaims", *(f"data-{pod}" for pod in pods)]
 
     def volumes() -> set[str]:
@@ -96,11 +96,16 @@ def lose_volume(kubectl: Kubectl) -> None:
 
     # A claim is removed once its pod has gone.
     kubectl.run("delete", *claims, "--wait=false")
-    kubectl.run("delete", "pods", KILL, *pods)
+    stop_pods()
     wait_for_pods(kubectl, RINGS)
 
     if volumes() & old_volumes:
         raise Failure("a pod got its old volume back")
+
+
+def lose_volume(kubectl: Kubectl) -> None:
+    pods = [f"{ring}-2" for ring in RINGS]
+    replace_volumes(kubectl, pods, lambda: kubectl.run("delete", "pods", KILL, *pods))
 
 
 def delete_ring_pods(kubectl: Kubectl) -> None:
@@ -111,6 +116,10 @@ def kill_all_pods(kubectl: Kubectl) -> None:
     kubectl.run("delete", "pods", KILL, f"--selector=app in ({','.join(STATEFUL_SETS)})")
 
 
+def lose_volume_during_restart(kubectl: Kubectl) -> None:
+    replace_volumes(kubectl, [f"{WORKERS}-0"], lambda: kill_all_pods(kubectl))
+
+
 OPERATIONS = (
     Operation("rolling update", update, is_graceful=True),
     Operation("scaling up", scale_up, is_graceful=True),
@@ -119,4 +128,5 @@ OPERATIONS = (
     Operation("a lost volume", lose_volume, is_graceful=False),
     Operation("deleting every pod of the rings", delete_ring_pods, is_graceful=False),
     Operation("killing every pod, including those of NATS", kill_all_pods, is_graceful=False),
+    Operation("the same, while one worker loses its volume", lose_volume_during_restart, is_graceful=False),
 )

@@ -367,6 +367,10 @@ impl Admin {
         let mut warnings = Vec::from_iter(safety::quorum_warning(&view, node)?);
         warnings.extend(super::failing_logs::warning(&collected.log_problems, node));
 
+        for warning in &mut warnings {
+            warning.message = self.ring().add_to_commands(&warning.message);
+        }
+
         Ok(warnings)
     }
 

@@ -10,6 +10,7 @@ use super::admin::{
     ring_settings, store, stream, watch,
 };
 use super::backup::{export, import};
+use super::common::client::with_ring_in_advice;
 use super::common::denial::reporting_denials;
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
@@ -152,7 +153,7 @@ pub(super) fn run(command: ClientCommand) -> Result<(), CliError> {
 
     match runtime::block_on(reporting_denials(Box::pin(dispatch(command)))) {
         Ok(()) | Err(Stop::PipeClosed) => Ok(()),
-        Err(Stop::Failed(failure)) => Err(failure),
+        Err(Stop::Failed(failure)) => Err(with_ring_in_advice(failure)),
     }
 }
 

@@ -178,6 +178,26 @@ impl RingName {
     pub(crate) fn command(&self, arguments: impl fmt::Display) -> String {
         format!("nats-ring {arguments} --platform {self}")
     }
+
+    /// The same for a text that has commands in single quotes, such as `see 'nats-ring alerts'`.
+    pub(crate) fn add_to_commands(&self, text: &str) -> String {
+        const START: &str = "'nats-ring ";
+        const COMMANDS_WITHOUT_RING: [&str; 3] = ["dev", "sidecar", "config --help"];
+
+        let complete = |rest: &str| match rest.split_once('\'') {
+            Some((arguments, after))
+                if !arguments.contains("--platform") && !COMMANDS_WITHOUT_RING.contains(&arguments) =>
+            {
+                format!("'{}'{after}", self.command(arguments))
+            }
+            _ => format!("{START}{rest}"),
+        };
+
+        let mut parts = text.split(START);
+        let before = parts.next().unwrap_or_default().to_owned();
+
+        parts.map(complete).fold(before, |text, part| text + &part)
+    }
 }
 
 name_type!(
@@ -515,6 +535,20 @@ impl fmt::Display for FencingToken {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_quoted_commands_that_lack_a_ring_get_its_name() {
+        let complete = |text| RingName::new("shop").unwrap().add_to_commands(text);
+
+        assert_eq!(
+            complete("see 'nats-ring alerts', or run 'nats-ring forget b' for 'b'"),
+            "see 'nats-ring alerts --platform shop', or run 'nats-ring forget b --platform shop' for 'b'"
+        );
+
+        for text in ["", "'nats-ring status --platform a'", "'nats-ring dev' runs", "key 'nats-ring is cut off"] {
+            assert_eq!(complete(text), text);
+        }
+    }
 
     fn token(generation: u64, epoch: u64, id: u128) -> FencingToken {
         FencingToken {

@@ -82,7 +82,7 @@ impl MissingStores {
         let prefix = String::from_utf8_lossy(prefix);
         let message = format!(
             "the key's owner lacks the database that '{peer}' uses for the prefix '{prefix}'; give all \
-             nodes the same [store] settings, or run 'nats-ring forget {peer}' if that node is gone"
+             nodes the same [store] settings, or forget that node if it is gone"
         );
         Err(ServiceError::not_executed(ErrorCode::Unavailable, message))
     }

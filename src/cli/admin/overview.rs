@@ -246,8 +246,9 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
     }
     let coordinator = summary.coordinator.map_or("none", NodeName::as_str);
     table.row(vec!["plan".into(), format!("version {}, coordinator {coordinator}", summary.plan_version).into()]);
-    for (name, text) in
-        operator_overrides(summary.config).into_iter().chain(summary.consumer.iter().flat_map(StreamLag::rows))
+    for (name, text) in operator_overrides(summary.ring, summary.config)
+        .into_iter()
+        .chain(summary.consumer.iter().flat_map(StreamLag::rows))
     {
         table.row(vec![name.into(), text.into()]);
     }
@@ -361,11 +362,11 @@ fn describe_node_counts(nodes: &[NodeOverview]) -> String {
 }
 
 /// Table rows for the operator overrides in force: pause, cordons and pins.
-fn operator_overrides(config: &ConfigView) -> Vec<(&'static str, String)> {
+fn operator_overrides(ring: &str, config: &ConfigView) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
 
     if config.paused {
-        rows.push(("paused", "no rebalancing until 'nats-ring resume'".to_owned()));
+        rows.push(("paused", format!("no rebalancing until 'nats-ring resume --platform {ring}'")));
     }
 
     if !config.cordoned.is_empty() {
@@ -652,7 +653,7 @@ mod tests {
                         in case it returns\n\
                         nodes       2 active in zones zone-a, zone-b\n\
                         plan        version 7, coordinator a\n\
-                        paused      no rebalancing until 'nats-ring resume'\n\
+                        paused      no rebalancing until 'nats-ring resume --platform r'\n\
                         cordoned    b\n\
                         pinned      1 to a\n\
                         warning: a pin is not in force\n";

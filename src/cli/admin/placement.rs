@@ -67,7 +67,9 @@ pub(in crate::cli) struct ForgetArgs {
 pub(in crate::cli) async fn pause(args: ChangeArgs) -> CommandResult {
     let admin = args.admin().await?;
     let change = admin.pause().await?;
-    args.report(&admin, &change, "rebalancing is paused until 'nats-ring resume'").await
+    let resume = admin.ring().command("resume");
+
+    args.report(&admin, &change, &format!("rebalancing is paused until '{resume}'")).await
 }
 
 pub(in crate::cli) async fn resume(args: ChangeArgs) -> CommandResult {

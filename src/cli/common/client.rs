@@ -6,7 +6,7 @@
 //! The request goes to any node, which forwards it to the owner. An error message ends with a *verdict*, which says
 //! whether the request was executed, and *advice*, which says what to do next.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,6 +50,17 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A node's timeout is this much shorter than the client's, so that its error arrives in time.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
+
+/// The ring of the command that this process runs.
+static COMMAND_RING: OnceLock<RingName> = OnceLock::new();
+
+/// Makes the commands that the error suggests act on the same ring as the one that has failed.
+pub(in crate::cli) fn with_ring_in_advice(failure: CliError) -> CliError {
+    match COMMAND_RING.get() {
+        Some(ring) => CliError::new(failure.code, ring.add_to_commands(&failure.message)),
+        None => failure,
+    }
+}
 
 #[derive(Args)]
 #[command(args(described_flags("platform", "Ring name [default: cache-platform]")), args(connection_flags()))]
@@ -106,7 +117,9 @@ impl ClientArgs {
             print_warning(&warning);
         }
 
-        let platform = settings.value("platform", parse::name)?;
+        let platform: RingName = settings.value("platform", parse::name)?;
+        let _ = COMMAND_RING.set(platform.clone());
+
         Ok(Self { settings: Arc::new(settings), platform, json, timeout, color })
     }
 

@@ -18,7 +18,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, printable};
 use crate::cli::common::response::{decode_base64, display_text, field, field_is, optional_field};
-use crate::types::{Consistency, Decimal};
+use crate::types::{Consistency, Decimal, RingName};
 
 /// Fields that are shown first, in this order. All others follow.
 const SHOWN_FIRST: [&str; 13] = [
@@ -188,7 +188,7 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
     }
 
     let not_found = |hint: &str| CliError::new(Code::NotFound, format!("key '{key}' not found{hint}"));
-    match permit_hint(&key, response)? {
+    match permit_hint(&args.client.platform, &key, response)? {
         Some(hint) if is_absent => return Err(not_found(&format!("; {hint}")).into()),
         None if is_absent => return Err(not_found("").into()),
         Some(hint) => eprintln!("nats-ring: key '{key}' expires soon; {hint} --ttl DURATION (repeat any --tag)"),
@@ -210,11 +210,13 @@ fn presence_field(command: &str) -> Option<&'static str> {
 }
 
 /// Explains how to use the load permit, if the response grants one.
-fn permit_hint(key: &str, response: &RawValue) -> Result<Option<String>, CliError> {
+fn permit_hint(ring: &RingName, key: &str, response: &RawValue) -> Result<Option<String>, CliError> {
     let Some(permit) = field(response, "permit")?.map(display_text) else { return Ok(None) };
     let seconds: f64 = optional_field(response, "permit_seconds")?.unwrap_or_default();
 
-    Ok(Some(format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}")))
+    let command = ring.command(format_args!("set '{key}' VALUE --if-version {permit}"));
+
+    Ok(Some(format!("you hold the load permit for {seconds} s: {command}")))
 }
 
 /// Prints the result of a command that has succeeded.

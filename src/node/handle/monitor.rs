@@ -21,7 +21,7 @@ use super::report::phase;
 use super::ring::{Ring, WeakRing};
 use super::share;
 use crate::health::{
-    ActivityReading, AlertChange, AlertKind, AlertRules, AlertTracker, ConsumerReport, Degradation, Health,
+    ActivityReading, Alert, AlertChange, AlertKind, AlertRules, AlertTracker, ConsumerReport, Degradation, Health,
     HealthReport, MemberNames, Meter, NodeActivity, NodeLoad, RingSignals, SAMPLE_INTERVAL, Usage, Vitals,
 };
 use crate::node::base::{Phase, catch_panic_sync};
@@ -189,6 +189,17 @@ impl Monitor {
         }
     }
 
+    fn list_alerts(&self, ring: &Ring, now: Time) -> Vec<Alert> {
+        let mut alerts = self.alerts.list(now, ring.name());
+
+        for alert in &mut alerts {
+            alert.detail = ring.ring_name().add_to_commands(&alert.detail);
+            alert.hint = ring.ring_name().add_to_commands(&alert.hint);
+        }
+
+        alerts
+    }
+
     /// Runs one health check, and returns the report to publish if one is due.
     fn check(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
         let error = self.last_error(now);
@@ -253,7 +264,7 @@ impl Monitor {
             .unwrap_or(u32::MAX);
         let mut report = HealthReport {
             load,
-            alerts: self.alerts.list(now, ring.name()),
+            alerts: self.list_alerts(ring, now),
             activity: Some(self.activity.clone()),
             is_withdrawn: signals.withdrawal_reason.is_some(),
             unable_to_serve: self.unable_to_serve.clone(),

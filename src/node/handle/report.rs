@@ -317,7 +317,7 @@ fn partitions(
 }
 
 fn loss_wait(ring: &RingName, wait: PartitionWait) -> LossWait {
-    match wait {
+    let wait = match wait {
         PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost }) => {
             LossWait::until_empty_start(lost, rounded_seconds(left))
         }
@@ -325,7 +325,9 @@ fn loss_wait(ring: &RingName, wait: PartitionWait) -> LossWait {
         PartitionWait::SecondNode { awaited, remaining } => {
             LossWait::until_second_node(ring, awaited, remaining.map(rounded_seconds))
         }
-    }
+    };
+
+    LossWait { hint: ring.add_to_commands(&wait.hint), ..wait }
 }
 
 fn learner_status(

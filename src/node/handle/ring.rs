@@ -27,7 +27,7 @@ use crate::rpc::{
     Bus, CallError, CallOptions, Caller, OneCall, Reply, Route, RouteTable, RoutedCall, Router, RouterParts,
 };
 use crate::service::{Gate, ServiceError};
-use crate::types::{ErrorCode, NodeId, NodeName, PartitionCount, PartitionId, ReadFrom, Time};
+use crate::types::{ErrorCode, NodeId, NodeName, PartitionCount, PartitionId, ReadFrom, RingName, Time};
 
 /// Time allowed for writing the journal's last entries after the node has ended. It covers the 2 s wait for a lost
 /// acknowledgement, followed by recreating the stream and sending the entries again.
@@ -355,6 +355,10 @@ impl Ring {
     /// The node's core NATS connection, which the cache's change feed and watches need.
     pub fn bus(&self) -> Arc<dyn Bus> {
         Arc::clone(&self.inner.parts.bus)
+    }
+
+    pub(crate) fn ring_name(&self) -> &RingName {
+        &self.inner.parts.ring
     }
 
     /// This node's name.

@@ -123,7 +123,7 @@ impl StatePublisher {
         let was_logged = std::mem::replace(&mut self.awaits_second_node, partitions > 0);
 
         if partitions > 0 && !was_logged {
-            tracing::warn!(partitions, "partitions wait for a second node with a replica; 'nats-ring status' names it");
+            tracing::warn!(partitions, "partitions wait for a second node with a replica; the ring's status names it");
         }
     }
 

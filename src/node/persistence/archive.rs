@@ -150,7 +150,7 @@ impl Archive {
         std::fs::rename(&self.path, &path).map_err(at(&self.path))?;
         tracing::warn!(
             reason, folder = %path.display(),
-            "moved files aside; if data is missing, follow the advice of 'nats-ring alerts' before deleting them"
+            "moved files aside; if data is missing, follow the alert unused-files before deleting them"
         );
 
         self.path = path;

@@ -299,7 +299,7 @@ impl RouteTable {
         let loss = lost.get(&partition)?;
         let ends_in_time = matches!(loss.end, LossEnd::EmptyStart(at) if at <= deadline);
 
-        (!ends_in_time).then(|| loss.reason(now))
+        (!ends_in_time).then(|| self.ring.add_to_commands(&loss.reason(now)))
     }
 
     /// The epoch of every partition that has an owner.
@@ -362,7 +362,7 @@ mod tests {
         let reason = |partition, deadline| table.loss_reason(partition, at(2), at(deadline));
         assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
         assert_eq!((reason(lost, 13), reason(healthy, 7)), (None, None));
-        assert!(reason(accepted, 900).unwrap().contains("accept"));
+        assert!(reason(accepted, 900).unwrap().ends_with("'nats-ring on-loss accept --platform r'"));
 
         table.set_lost(BTreeMap::new());
         assert_eq!(reason(lost, 7), None);

@@ -48,7 +48,7 @@ impl From<CommitError> for ServiceError {
             CommitError::NoQuota(cause, _) => Self::not_executed(ErrorCode::Overloaded, cause),
             CommitError::HeldUp(demand, shortage) => {
                 let cause = shortage.describe(&demand.target);
-                Self::not_executed(ErrorCode::Overloaded, format!("{cause}; retry later, or see 'nats-ring alerts'"))
+                Self::not_executed(ErrorCode::Overloaded, format!("{cause}; retry later, or see the ring's alerts"))
             }
         }
     }

@@ -105,7 +105,7 @@ fn find_obstacle(store: &StateStore, held: &HeldPartition) -> Option<String> {
     }
 
     let is_overflowing = store.account.is_overflowing(store.change_max_bytes);
-    is_overflowing.then(|| "is on a node that has no room for more sends; see 'nats-ring alerts'".to_owned())
+    is_overflowing.then(|| "is on a node that has no room for more sends; see the ring's alerts".to_owned())
 }
 
 /// Only a refusal stops a node of release 0.6 from sending to a full key. A key with an empty inbox accepts, because

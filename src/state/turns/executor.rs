@@ -214,9 +214,11 @@ impl TurnExecutor {
         };
 
         let Some(node) = ring.member_without_label(label) else { return Ok(ring) };
+        let forget = ring.ring_name().command(format_args!("forget {node}"));
+
         Err(ServiceError::internal(format!(
-            "nothing was changed: {requirement} or later on all nodes; upgrade {node}, or run 'nats-ring forget {node}' \
-             if it will not return"
+            "nothing was changed: {requirement} or later on all nodes; upgrade {node}, or run '{forget}' if it will not \
+             return"
         )))
     }
 

@@ -62,6 +62,16 @@ async fn a_sidecar_that_forwards_other_headers_raises_an_alert() {
 }
 
 #[tokio::test]
+async fn the_commands_in_an_errors_advice_name_the_ring() {
+    let mut ring = StatefulRing::new().await;
+    ring.spawn("w1", PATIENT, SCRIPTED);
+    ring.settled().await;
+
+    let error = ring.billing.run("state skip a", 10).await;
+    assert!(error.contains("'nats-ring stream skip --platform billing'"), "{error}");
+}
+
+#[tokio::test]
 async fn the_advice_for_unused_files_restores_the_state_after_a_start_without_the_data_directory() {
     let mut ring = StatefulRing::new().await;
     let data = ring.folder_of("data");
@@ -79,6 +89,7 @@ async fn the_advice_for_unused_files_restores_the_state_after_a_start_without_th
 
     ring.spawn("w1", &with_files, SCRIPTED).wait_log("http listening", LIMIT).await;
     shows(ring.node("w1"), "/alerts", "replace each node's files with its unused ones").await;
+    shows(ring.node("w1"), "/alerts", "'nats-ring restore DIR --platform billing'").await;
     ring.cluster.take("w1").drain(LIMIT).await;
 
     let later_files = data.with_extension("later");

@@ -401,6 +401,14 @@ impl Admin {
     pub async fn query_nodes(&self, overview: &Overview) -> NodeReports {
         node_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
     }
+
+    /// Whether all live nodes have stopped handling stream messages.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn confirm_stream_pause(&self) -> Result<bool, AdminError> {
+        let view = self.bucket.read().await?;
+
+        Ok(node_reports::confirm_pause(&*self.bus, &self.bucket, &view).await)
+    }
 }
 
 #[cfg(feature = "cli")]

@@ -122,7 +122,7 @@ impl CollectedMemory {
 }
 
 pub(super) async fn collect_memory(bus: &dyn Bus, bucket: &RingBucket, view: &BucketView) -> CollectedMemory {
-    let query = |member: PlanMember| async move { (query_memory(bus, bucket, &member.id).await, member) };
+    let query = |member: PlanMember| async move { (query_detail(bus, bucket, &member.id, MEMORY_QUERY).await, member) };
     let queries = Vec::from_iter(view.live_members().into_iter().map(query));
     let mut responses = futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
     let mut collected = CollectedMemory::default();
@@ -148,15 +148,32 @@ fn decode_log_problem(payload: &[u8]) -> Option<String> {
 }
 
 /// Asks twice, so that one lost message does not fail a command.
-async fn query_memory(bus: &dyn Bus, bucket: &RingBucket, id: &NodeId) -> Result<Message, RequestError> {
+async fn query_detail(
+    bus: &dyn Bus,
+    bucket: &RingBucket,
+    id: &NodeId,
+    query: &'static [u8],
+) -> Result<Message, RequestError> {
     let subject = Intent::Status.at(&subject::node(&bucket.ring, id));
     let timeout = STATUS_TIMEOUT.min(bucket.timeout);
-    let request = || bus.request(&subject, Vec::new(), Bytes::from_static(MEMORY_QUERY), timeout);
+    let request = || bus.request(&subject, Vec::new(), Bytes::from_static(query), timeout);
 
     match request().await {
         Err(RequestError::Timeout(..)) => request().await,
         response => response,
     }
+}
+
+/// Whether all live nodes confirm that they handle no stream messages. A release before 0.8 cannot tell, and is ignored.
+#[cfg(feature = "cli")]
+pub(super) async fn confirm_pause(bus: &dyn Bus, bucket: &RingBucket, view: &BucketView) -> bool {
+    let query = |member: PlanMember| async move {
+        let response = query_detail(bus, bucket, &member.id, crate::rpc::status::PAUSE_QUERY).await;
+        response.is_ok_and(|message| serde_json::from_slice(&message.payload).unwrap_or(true))
+    };
+
+    let queries = Vec::from_iter(view.live_members().into_iter().map(query));
+    futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).all(std::future::ready).await
 }
 
 async fn query_live(

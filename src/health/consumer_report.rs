@@ -60,6 +60,14 @@ impl ConsumerReport {
         Self { partitions: partitions.into_iter().take(BROADCAST_PARTITIONS_MAX).collect(), ..self }
     }
 
+    /// A paused owner drops its waiting messages once the running ones have ended.
+    pub(crate) fn may_handle_messages(&self) -> bool {
+        let has_messages = self.lag > self.relay_lag;
+        let gets_messages = !self.paused && !self.partitions.is_empty();
+
+        has_messages || gets_messages
+    }
+
     pub(super) fn describe_excessive_lag(&self) -> Option<String> {
         if self.relay_lag > self.lag_alert {
             return Some(format!("the ring is at least {} messages behind in stream {}", self.relay_lag, self.stream));

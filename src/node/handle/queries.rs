@@ -102,6 +102,10 @@ impl LocalQueries for QueryContext {
         self.ring()?.inner.persistence_alert.save_problem()
     }
 
+    fn may_handle_messages(&self) -> bool {
+        self.ring().and_then(|ring| ring.consumer_report()).is_some_and(|report| report.may_handle_messages())
+    }
+
     fn memory_report(&self) -> Option<MemoryReport> {
         let ring = self.ring()?;
         let parts = &ring.inner.parts;

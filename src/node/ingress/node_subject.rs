@@ -30,6 +30,7 @@ use crate::rpc::envelope::{
     TimedCallHead, open, seal, upcoming_key,
 };
 use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_message};
+use crate::rpc::status::PAUSE_QUERY;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
     BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, MEMORY_QUERY, Message, REPLICA_READ_PREFIX,
@@ -438,13 +439,14 @@ impl Ingress {
         }
     }
 
-    /// Responds with this node's own status, or with its memory if the request asks for that.
+    /// Responds with this node's own status, or with the detail that the request asks for.
     async fn handle_status(&self, message: Message) {
         let Some(subject) = message.reply else { return };
 
-        let payload = match message.payload == MEMORY_QUERY {
-            true => self.encode_memory_response(),
-            false => self.queries.status().map(|status| status.answer().encode()),
+        let payload = match &*message.payload {
+            MEMORY_QUERY => self.encode_memory_response(),
+            PAUSE_QUERY => json(&!self.queries.may_handle_messages()).ok(),
+            _ => self.queries.status().map(|status| status.answer().encode()),
         };
 
         let Some(payload) = payload else { return };

@@ -66,13 +66,16 @@ pub(super) fn wait_for_response_room(budget: &Arc<AdmissionBudget>) -> BoxFuture
 /// Produces the responses that need the node's handle. This is a trait because `Ring` is defined in a higher sub-layer,
 /// `handle`.
 ///
-/// Apart from the first two, each method calls the method of the same name in [`crate::node::Queries`].
+/// Apart from the first four, each method calls the method of the same name in [`crate::node::Queries`].
 pub(in crate::node) trait LocalQueries: Send + Sync {
     /// The node's status, or `None` while the node is starting or leaving.
     fn status(&self) -> Option<Status>;
 
     /// `None` if the service has no memory limit.
     fn memory_report(&self) -> Option<MemoryReport>;
+
+    /// Whether a stream message is running on this node, or can still start.
+    fn may_handle_messages(&self) -> bool;
 
     /// Why a node without a write-ahead log could not save its replicas in a drain.
     fn save_problem(&self) -> Option<String>;

@@ -22,6 +22,10 @@ pub(crate) const UNREACHABLE_PREFIX: &str = "unreachable over NATS: ";
 /// The `not_ready` reason of a node that is about to drain. `nats-ring drain` and `safe-to-stop` look for it.
 pub(crate) const SHUTTING_DOWN: &str = "this node is shutting down";
 
+/// The payload of a status request that asks whether the node has come to rest after `nats-ring stream pause`. The
+/// response is a JSON boolean. A release before 0.8 responds with its status.
+pub(crate) const PAUSE_QUERY: &[u8] = b"pause";
+
 /// Progress of a learner: a replica that is catching up.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LearnerStatus {

@@ -181,9 +181,14 @@ async fn a_backlog_starts_with_a_short_list() {
 #[tokio::test]
 async fn a_pause_returns_once_the_running_turn_has_ended() {
     let mut ring = ring_with_orders().await;
-    ring.billing.publish_burst("orders.a", r#"{"by":1,"sleep":0.3}"#, 100).await;
-
     start(&mut ring, 10, "", "").await;
+
+    // The nodes' regular reports can still show this earlier pause.
+    ring.billing.run("stream pause", 0).await;
+    ring.billing.publish_burst("orders.a", r#"{"by":1,"sleep":0.3}"#, 100).await;
+    shows(ring.node("w1"), "/alerts", r#""paused":true"#).await;
+    ring.billing.run("stream resume", 0).await;
+
     until("a list is running", || lists(&ring, "a").iter().any(|turn| turn.sequences.len() > 5)).await;
     ring.billing.run("stream pause", 0).await;
 

@@ -25,6 +25,9 @@ HEADLINE_ROWS = {
         "Messages to library nodes",
         "Messages to Node.js workers, in batches",
         "Messages to Node.js workers with `--state`",
+        "Sums for 1 key",
+        "Sums for 1,000 keys",
+        "Sums for 400,000 keys",
     ],
     "Own service": ["Time of a library call to a worker"],
     "Cache": [

@@ -14,7 +14,7 @@ from sidecars import create_stream, production_flags
 LIMITS = {
     "state-call": 115_000,
     "state-message": 80_000,
-    "state-messages-per-turn": 85_000,
+    "state-messages-per-turn": 20_000,
 }
 
 

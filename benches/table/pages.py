@@ -13,7 +13,7 @@ BENCHMARKS_PAGE = ROOT / "benches/README.md"
 README = ROOT / "README.md"
 # The note below a table. It is a comment if the page's common note says the same.
 NOTE_PATTERN = r"(?m)^(?:<!-- )?(Measured with .*\.)(?: -->)?$"
-COMMON_NOTE_START = "Unless a note says otherwise, tables were "
+COMMON_NOTE_START = "Unless noted, tables were "
 # The rows of PAGE that the README repeats.
 HEADLINE_ROWS = {
     "Stateful workers": [

@@ -10,9 +10,9 @@ of the health response, and the file `results` sets that field.
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 
 The file `messages_per_turn` sets that field of the health response. The worker then runs each message of a list like a
-turn, and appends a line about the list to the file `lists`. It sees no message in the form that it does not expect. When
-the setting changes, the worker closes its connections, as a server does that reloads its code. LIST_LIMIT makes longer
-lists fail, and HEALTH_DELAY delays the health response by that many seconds.
+turn, and appends a line about the list to the file `lists`. It sees no message in the form that it does not expect.
+When the setting changes, the worker closes its connections, as a server does that reloads its code. LIST_LIMIT makes
+longer lists fail, and HEALTH_DELAY delays the health response by that many seconds.
 """
 
 import gzip

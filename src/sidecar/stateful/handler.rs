@@ -350,15 +350,15 @@ impl StatefulWorker {
     }
 
     /// Adopts the worker's current operations, and returns the meaning of its nulls.
-    async fn refresh_health(&self) -> Result<Nulls, ServiceError> {
+    async fn refresh_health(&self, limit: Duration) -> Result<Nulls, ServiceError> {
         let connections = self.link.pool.connections_opened();
-        let response = self.link.probe(self.limits.timeout).await;
+        let response = self.link.probe(limit).await;
 
         self.adopt(response, connections).map_err(|error| not_executed(&error.to_string()))
     }
 
     async fn refresh_operations(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
-        self.refresh_health().await.map_err(|error| {
+        self.refresh_health(self.limits.timeout).await.map_err(|error| {
             if is_repeatable_call(input) { TurnError::Interrupted(error) } else { TurnError::Failed(error) }
         })
     }

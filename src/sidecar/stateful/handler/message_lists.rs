@@ -17,12 +17,19 @@ impl StatefulWorker {
             return Ok(());
         }
 
-        // A worker that has never asked for lists would otherwise get a health check after each of its messages.
-        if self.messages_per_turn().is_none() && response.status().is_success() && closes_connection(response) {
+        if self.messages_per_turn().is_some() {
+            return Box::pin(self.refresh_health(self.limits.timeout)).await.map(drop);
+        }
+
+        // A worker without keep-alive would otherwise get a health check after each of its messages.
+        if response.status().is_success() && closes_connection(response) {
             return Ok(());
         }
 
-        Box::pin(self.refresh_health()).await.map(drop)
+        // The results of a worker that has not asked for lists count even while its checks fail or hang.
+        let _ = Box::pin(self.refresh_health(self.limits.timeout / 4)).await;
+
+        Ok(())
     }
 
     /// Fails if the worker now expects the other form. It may have responded without seeing any message.

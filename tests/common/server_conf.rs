@@ -14,9 +14,9 @@ use super::common::ports::free_ports;
 use super::eventually::eventually;
 
 /// The ports used in the documentation and the configurations.
-const DOCUMENTED_PORTS: [u16; 23] = [
+const DOCUMENTED_PORTS: [u16; 24] = [
     4222, 4223, 4224, 4322, 6222, 6223, 6224, 8080, 8081, 8082, 8083, 8084, 8085, 8086, 8087, 8088, 8089, 8222, 8223,
-    8224, 8322, 9001, 9002,
+    8224, 8322, 9001, 9002, 9003,
 ];
 
 /// A fixed mapping from documented ports to free ports.
@@ -30,7 +30,7 @@ impl PortMap {
 
     /// The free port that replaces `documented`.
     pub fn get(&self, documented: u16) -> u16 {
-        self.0[&documented]
+        *self.0.get(&documented).unwrap_or_else(|| panic!("port {documented} is missing from DOCUMENTED_PORTS"))
     }
 
     /// The text with each documented port replaced.

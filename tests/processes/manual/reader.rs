@@ -75,6 +75,12 @@ impl Reader {
         } else if let Some(name) = word_after(line, "-node ") {
             let address = word_after(line, "-http ").unwrap_or_else(|| panic!("`{line}` needs --http"));
             let port = self.sandbox.ports().get(number_after(address, ":").unwrap());
+
+            // A worker's port that is not replaced would collide with that of another page.
+            if let Some(worker_port) = word_after(line, "--worker ").and_then(|url| number_after(url, "127.0.0.1:")) {
+                assert_ne!(self.sandbox.ports().get(worker_port), worker_port);
+            }
+
             self.sandbox.start(line, name);
             self.nodes.push(Node { line: line.to_owned(), name: name.to_owned(), port });
         } else {

@@ -398,6 +398,10 @@ impl Wal {
         let mut state = self.state();
         self.append(&mut state, &WalRecord::Empty { partition, promised, at });
         state.recoverable.insert(partition);
+        drop(state);
+
+        // Until the record is synced, a power failure looks like a lost disk, and a new ring would await an operator.
+        self.sync_wanted.notify_one();
     }
 
     /// Records that the checkpoints and the current log suffice for recovery, so earlier logs may be removed.

@@ -33,6 +33,10 @@ const RESTORED_QUOTA_BYTES: u64 = 4 * 1024 * 1024;
 const JOBS_PER_SEED_MIN: usize = 5;
 /// Its first faults are power failures, which leave the callers only two seconds.
 const SEED_WITH_FEW_JOBS: u64 = 640_529;
+/// The power fails within a second of the ring's creation.
+const SEED_WITH_EARLY_POWER_FAILURE: u64 = 9_800_467;
+/// After a power failure, one node has the newest data, and the others take a while to catch up.
+const SEED_WITH_LAGGING_REPLICAS: u64 = 9_800_023;
 /// In so few seeds, a job keeps killing its node until it has failed. A prime, so that they have any storage.
 const ENDLESS_KILLS_ONE_IN: u64 = 13;
 
@@ -176,6 +180,16 @@ fn every_job_ends_in_one_result_unless_it_is_cancelled() {
 #[test]
 fn a_seed_with_few_jobs_passes() {
     run_seed(SEED_WITH_FEW_JOBS).unwrap();
+}
+
+#[test]
+fn a_new_ring_recovers_from_a_power_failure() {
+    run_seed(SEED_WITH_EARLY_POWER_FAILURE).unwrap();
+}
+
+#[test]
+fn replicas_that_lag_after_a_power_failure_catch_up() {
+    run_seed(SEED_WITH_LAGGING_REPLICAS).unwrap();
 }
 
 #[test]

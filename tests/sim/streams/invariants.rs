@@ -47,6 +47,8 @@ impl Ledger<'_> {
             return ensure(message.started_at.is_empty(), "only selected messages run", details);
         }
 
+        ensure(!is_applied || !message.succeeded_at.is_empty(), "only a successful turn takes effect", details)?;
+
         let is_handled = if self.scenario.is_stateful { is_applied } else { !message.succeeded_at.is_empty() };
         let has_letter = self.letters.contains_key(&id);
         let is_skipped = self.history.skipped_at(message).is_some();

@@ -74,7 +74,8 @@ pub(crate) async fn inject_one(world: &WorkerRing<impl Workload>, choices: &[Fau
     world.wait_up_to(LEASE).await;
 
     world.ring.set_bus_faults(BusFaults::default());
-    world.settle().await
+    world.settle().await?;
+    world.regain_redundancy().await
 }
 
 /// Injects any fault that the ring's storage and replicas must survive.

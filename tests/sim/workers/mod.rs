@@ -198,11 +198,28 @@ impl<W: Workload> WorkerRing<W> {
         self.entrances.borrow_mut().remove(name).unwrap().exited.cancel();
     }
 
-    /// Waits until every partition is served and has all its replicas.
+    /// Waits until every partition is served.
     pub(super) async fn settle(&self) -> Verdict {
         // A node that has just resumed still reports its old state.
         self.ring.advance(LEASE / 2).await;
         self.ring.settles_within(SETTLE_TIMEOUT).await.map_err(|unsettled| format!("the ring recovers: {unsettled}"))
+    }
+
+    /// Waits until no partition depends on a single node, unless the ring is not replicated. A takeover can leave
+    /// the other replicas to catch up while the partition is already served.
+    pub(super) async fn regain_redundancy(&self) -> Verdict {
+        let deadline = self.ring.elapsed() + SETTLE_TIMEOUT;
+
+        loop {
+            let mut partitions = self.ring.node(&self.names()[0]).status().partitions;
+            partitions.retain(|partition| partition.under_replicated && partition.replicas.len() < 2);
+
+            if partitions.is_empty() || self.ring.elapsed() >= deadline {
+                return ensure(partitions.is_empty(), "the ring regains its replicas", || format!("{partitions:?}"));
+            }
+
+            self.settle().await?;
+        }
     }
 }
 

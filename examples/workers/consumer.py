@@ -17,16 +17,17 @@ from urllib.parse import unquote
 INSTANCE = uuid.uuid4().hex  # tells the sidecar when this process has restarted
 SCHEMA = """
     CREATE TABLE IF NOT EXISTS owners (part INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);
-    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL)"""
+    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER, sequence INTEGER, stored_at REAL)"""
 # Changes no row if a later owner has written.
 FENCE = """
     INSERT INTO owners VALUES (?, ?)
     ON CONFLICT DO UPDATE SET epoch = excluded.epoch WHERE epoch <= excluded.epoch"""
-# Changes no row if the message was already applied.
+# Changes no row if the message was already applied. The time tells new messages if a stream reuses its sequences.
 ADD = """
-    INSERT INTO totals VALUES (?, ?, ?)
-    ON CONFLICT DO UPDATE SET total = total + excluded.total, sequence = excluded.sequence
-    WHERE sequence < excluded.sequence"""
+    INSERT INTO totals VALUES (?, ?, ?, julianday(?))
+    ON CONFLICT DO UPDATE
+    SET total = total + excluded.total, sequence = excluded.sequence, stored_at = max(stored_at, excluded.stored_at)
+    WHERE sequence < excluded.sequence OR stored_at < excluded.stored_at"""
 
 database = sqlite3.connect(os.environ.get("DATABASE", "totals.db"), check_same_thread=False)
 database.executescript(SCHEMA)
@@ -43,7 +44,8 @@ def apply(messages: list[dict[str, Any]]) -> None:
             raise FencedError("the partition has a later owner")
 
     for message in messages:
-        database.execute(ADD, (message["key"], operator.index(message["body"]["amount"]), message["sequence"]))
+        amount = operator.index(message["body"]["amount"])
+        database.execute(ADD, (message["key"], amount, message["sequence"], message["timestamp"]))
 
 
 def total(key: str) -> dict[str, int]:

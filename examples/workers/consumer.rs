@@ -17,16 +17,17 @@ use rusqlite::Connection;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS owners (part INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);
-    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL)";
+    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER, sequence INTEGER, stored_at INTEGER)";
 /// Changes no row if a later owner has written.
 const FENCE: &str = "
     INSERT INTO owners VALUES (?, ?)
     ON CONFLICT DO UPDATE SET epoch = excluded.epoch WHERE epoch <= excluded.epoch";
-/// Changes no row if the message was already applied.
+/// Changes no row if the message was already applied. The time tells new messages if a stream reuses its sequences.
 const ADD: &str = "
-    INSERT INTO totals VALUES (?, ?, ?)
-    ON CONFLICT DO UPDATE SET total = total + excluded.total, sequence = excluded.sequence
-    WHERE sequence < excluded.sequence";
+    INSERT INTO totals VALUES (?, ?, ?, ?)
+    ON CONFLICT DO UPDATE
+    SET total = total + excluded.total, sequence = excluded.sequence, stored_at = max(stored_at, excluded.stored_at)
+    WHERE sequence < excluded.sequence OR stored_at < excluded.stored_at";
 
 #[derive(serde::Deserialize)]
 struct Order {
@@ -41,7 +42,11 @@ fn apply(database: &mut Connection, grant: &Grant, message: &StreamMessage, amou
     if transaction.execute(FENCE, (grant.partition.get(), i64::try_from(grant.token.epoch.get())?))? == 0 {
         return Err("the partition has a later owner".into());
     }
-    transaction.execute(ADD, (&message.key, amount, i64::try_from(message.sequence)?))?;
+
+    let sequence = i64::try_from(message.sequence)?;
+    let stored_at = i64::try_from(message.timestamp_nanos)?;
+    transaction.execute(ADD, (&message.key, amount, sequence, stored_at))?;
+
     Ok(transaction.commit()?)
 }
 

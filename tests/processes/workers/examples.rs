@@ -71,7 +71,7 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
     tokio::join!(join_all(["a", "__proto__", "é ü", "a\r\nb", "%41"].map(count)), replace_workers);
 }
 
-/// Deleting the ring's JetStream consumers makes it deliver every message again.
+/// Deleting the ring's JetStream consumers makes it deliver every message again. A recreated stream reuses the sequences.
 async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
@@ -102,6 +102,17 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
         }
     }
 
+    billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    billing.add_orders(64, json!({})).await;
+    join_all((0..10).map(async |key| billing.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
+
+    let node = start();
+    until("the new stream's messages are applied", || number("SELECT sum(total) FROM totals") == Ok(90)).await;
+
+    node.sigint();
+    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+
+    billing.publish("orders.k0", r#"{"amount":3}"#).await;
     database.execute("UPDATE owners SET epoch = 1000", []).unwrap();
     let _stale_owner = start();
     eventually(LIMIT, "the writes are fenced", || async {

@@ -35,7 +35,7 @@ use crate::sidecar::{CallLimits, Passthrough};
 use crate::state::{
     FULL_REPLIES, JobAttempt, JobError, JobLimits, RawHandler, TurnEffects, TurnError, TurnEvent, TurnInput, TurnOutput,
 };
-use crate::types::{BootClock, Clock, ErrorCode};
+use crate::types::{BootClock, Clock, ErrorCode, Throttle};
 
 const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 /// Twice the limit for a change, because escaping and base64 make a response larger than what it commits.
@@ -46,6 +46,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 /// A turn waits this long for its isolation. The ring then repeats it, without delaying a handoff.
 const ISOLATION_WAIT: Duration = Duration::from_millis(100);
+const TIMEOUT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The operations of the last valid health response.
 #[derive(Default)]
@@ -81,6 +82,7 @@ pub(crate) struct StatefulWorker {
     pub(super) jobs: JobClient,
     /// Why the worker counts as down.
     failure: Mutex<Option<String>>,
+    timeout_warnings: Throttle,
 }
 
 impl StatefulWorker {
@@ -101,6 +103,7 @@ impl StatefulWorker {
             operations: RwLock::default(),
             background_window: BackgroundWindow::default(),
             failure: Mutex::default(),
+            timeout_warnings: Throttle::new(TIMEOUT_WARNING_INTERVAL),
         }
     }
 
@@ -274,6 +277,13 @@ impl StatefulWorker {
     /// The error of a turn that has run out of time.
     fn judge_timeout(&self, input: &TurnInput) -> TurnError {
         let reason = self.describe_timeout();
+
+        // Other turns are logged when they are retried. A worker's own log usually has only finished requests.
+        if let TurnEvent::Call(request, _) = &input.event
+            && let Some(suppressed) = self.timeout_warnings.pass(BootClock.now())
+        {
+            tracing::warn!(key = ?input.key, operation = ?request.operation, reason, suppressed, "a call timed out");
+        }
 
         // Other work may be blocking the worker. Only isolation can show which message should become a dead letter.
         if matches!(input.event, TurnEvent::Message(_)) && self.has_dead_letter && self.link.is_busy() {

@@ -206,6 +206,14 @@ async fn the_error_of_a_timer_that_has_timed_out_does_not_deny_that_it_ran() {
 }
 
 #[tokio::test]
+async fn the_log_names_the_key_and_operation_of_a_call_that_hangs() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 1s"), SCRIPTED).await;
+    ring.call("w1", "add", &json!({ "key": "stuck", "by": 1, "sleep": 600 })).await;
+
+    ring.node("w1").wait_log(r#"a call timed out key="stuck" operation="add""#, LIMIT).await;
+}
+
+#[tokio::test]
 async fn a_message_whose_turn_ends_because_the_worker_is_down_is_no_suspect() {
     let mut ring = ring_with_orders().await;
     let flags = "--consume ORDERS --message-key token:2 --dead-letter dead.x --max-attempts 1";

@@ -192,7 +192,8 @@ impl AlertKind {
             }
             Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
             Self::ConsumerStalled => {
-                "fix the cause; only if a message fails by its own fault, use 'nats-ring stream skip' or --dead-letter"
+                "fix the cause; only if a message fails by its own fault, use 'nats-ring stream skip SEQUENCE' or \
+                 --dead-letter"
             }
             Self::StateQuota => "raise --state-quota on all nodes, or --memory if that is not set",
             Self::ConsumerMissed => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::broadcast;
 
 use crate::ring::{Event, MemberChange, ReservationEnd};
-use crate::types::NodeName;
+use crate::types::{NodeName, RingName};
 
 /// Events buffered per subscriber. A subscriber that falls further behind loses the oldest, and receives their count.
 const CAPACITY: usize = 1024;
@@ -17,18 +17,19 @@ const LONG_FULL_SYNC: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct EventSender {
+    ring: RingName,
     node: NodeName,
     sender: broadcast::Sender<Arc<Event>>,
 }
 
 impl EventSender {
-    pub(super) fn new(node: NodeName) -> Self {
-        Self { node, sender: broadcast::channel(CAPACITY).0 }
+    pub(super) fn new(ring: RingName, node: NodeName) -> Self {
+        Self { ring, node, sender: broadcast::channel(CAPACITY).0 }
     }
 
     /// Logs the event and sends it to all subscribers.
     pub(super) fn emit(&self, event: Event) {
-        log(&self.node, &event);
+        log(&self.ring, &self.node, &event);
         // Having no subscribers is not an error.
         let _ = self.sender.send(Arc::new(event));
     }
@@ -40,7 +41,7 @@ impl EventSender {
 }
 
 /// Logs one line per event. Routine per-partition events use debug level because they come in bursts.
-fn log(node: &NodeName, event: &Event) {
+fn log(ring: &RingName, node: &NodeName, event: &Event) {
     match event {
         Event::LeaseAcquired { incarnation } => tracing::info!(%node, %incarnation, "lease acquired"),
         Event::LeaseWaiting { at_most } => {
@@ -167,7 +168,8 @@ fn log(node: &NodeName, event: &Event) {
             tracing::error!(
                 %node, %partition,
                 "no replica survived: the partition is unavailable until a node returns with its files, or the \
-                 loss is accepted (nats-ring on-loss accept)"
+                 loss is accepted ({})",
+                ring.command("on-loss accept")
             );
         }
         Event::StartsEmptyLater { partition, after } => {

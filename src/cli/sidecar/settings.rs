@@ -80,7 +80,8 @@ impl SidecarConfig {
         } else if let (None, Some(setting)) =
             (&self.state, given(|setting| setting.scope == SettingScope::ReplicatingNode))
         {
-            format!("--{} applies only to cache nodes and to sidecars with --state: remove it", setting.name)
+            let name = setting.name;
+            format!("--{name} applies only to cache nodes and to sidecars with --state: add --state, or remove it")
         } else if let (None, Some(setting)) = (&self.state, given(|setting| setting.group == SettingGroup::State)) {
             format!("--{} requires --state", setting.name)
         } else if let (Some(_), Some(setting)) = (&self.state, given(|setting| PLAIN_SETTINGS.contains(&setting.name)))

@@ -46,7 +46,10 @@ pub enum ConnectError {
         reason: String,
     },
     /// No server responded in time.
-    #[error("no NATS server reachable at {servers} within {waited:?} ({reason}): start one with 'nats-server -js'")]
+    #[error(
+        "no NATS server reachable at {servers} within {waited:?} ({reason}): check the addresses, or start one with \
+         'nats-server -js'"
+    )]
     Unreachable {
         /// The servers that were tried.
         servers: String,

@@ -69,7 +69,9 @@ impl StreamInfo {
 
     pub(in crate::consumer) async fn fetch(client: &StreamClient, name: &str) -> Result<Self, ConsumerError> {
         Self::find(client, name).await?.ok_or_else(|| {
-            let remedy = format!("create it with: nats stream add {}", shell_word(name));
+            let command = format!("nats stream add {} --subjects SUBJECTS --max-bytes SIZE", shell_word(name));
+            let remedy = format!("create it with: {command} --defaults");
+
             ConsumerError::unsuitable(format!("there is no stream {name}"), remedy)
         })
     }

@@ -134,7 +134,7 @@ mod tests {
     fn supervisor() -> (Supervisor, mpsc::Receiver<Input>, Arc<ManualClock>) {
         let (inputs, receiver) = mpsc::channel(8);
         let clock = Arc::new(ManualClock::default());
-        let events = EventSender::new(NodeName::new("n").unwrap());
+        let events = EventSender::new("r".parse().unwrap(), NodeName::new("n").unwrap());
 
         (Supervisor::new(Process::real(), CancellationToken::new(), clock.clone(), inputs, events), receiver, clock)
     }

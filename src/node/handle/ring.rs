@@ -157,7 +157,7 @@ impl Ring {
             .with_observer(Arc::clone(&parts.observer)),
         );
 
-        let events = EventSender::new(parts.node.clone());
+        let events = EventSender::new(parts.ring.clone(), parts.node.clone());
         let (view_sender, view) = watch::channel(IncarnationView::default());
         router.set_in_sync_lookup(in_sync_lookup(view.clone()));
 

@@ -119,6 +119,12 @@ fn create_folder(folder: &Path) -> io::Result<()> {
         return Ok(());
     }
 
+    // Creating the folder would fail with "File exists".
+    if let Ok(target) = folder.read_link() {
+        let cause = format!("{} links to {}, which is not a directory", folder.display(), target.display());
+        return Err(io::Error::new(io::ErrorKind::NotFound, cause));
+    }
+
     let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if !parent.exists() && parent != folder {
         create_folder(parent)?;
@@ -467,4 +473,23 @@ fn open_locked(folder: &Path, prefix: &str) -> io::Result<Option<File>> {
 /// Creates a file that only this user can read, because entries are stored unencrypted.
 pub(super) fn create_private(path: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_a_broken_link_names_its_target() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let link = folder.path().join("data");
+        std::os::unix::fs::symlink(folder.path().join("volume"), &link)?;
+
+        for path in [link.clone(), link.join("replicas")] {
+            let error = check_writable(&path).unwrap_err().to_string();
+            assert!(error.ends_with("volume, which is not a directory"), "{error}");
+        }
+
+        Ok(())
+    }
 }

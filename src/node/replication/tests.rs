@@ -84,7 +84,7 @@ fn node_with(
     inputs: mpsc::Sender<Input>,
 ) -> (ReplicaManager, MemSwitch) {
     let network = MemSwitch::new(1);
-    let events = EventSender::new(NodeName::new("me").unwrap());
+    let events = EventSender::new("r".parse().unwrap(), NodeName::new("me").unwrap());
     let stop = tokio_util::sync::CancellationToken::new();
     let supervisor = Supervisor::new(Process::real(), stop, clock.clone(), inputs.clone(), events.clone());
     let lease = Duration::from_secs(3);

@@ -106,7 +106,8 @@ impl Loss {
             ),
             LossEnd::Acceptance => format!(
                 "the partition waits for a stopped node that has a replica ({nodes}): start that node with its data \
-                 directory, or if the data is gone, run 'nats-ring on-loss accept'"
+                 directory, or if the data is gone, run 'nats-ring on-loss accept', and afterwards \
+                 'nats-ring on-loss wait'"
             ),
         }
     }
@@ -362,7 +363,8 @@ mod tests {
         let reason = |partition, deadline| table.loss_reason(partition, at(2), at(deadline));
         assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
         assert_eq!((reason(lost, 13), reason(healthy, 7)), (None, None));
-        assert!(reason(accepted, 900).unwrap().ends_with("'nats-ring on-loss accept --platform r'"));
+        let advice = "'nats-ring on-loss accept --platform r', and afterwards 'nats-ring on-loss wait --platform r'";
+        assert!(reason(accepted, 900).unwrap().ends_with(advice));
 
         table.set_lost(BTreeMap::new());
         assert_eq!(reason(lost, 7), None);

@@ -90,7 +90,7 @@ impl LossWait {
     #[doc(hidden)]
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
         let hint = "start those nodes with their files, follow the alert unused-files if they run already, or run \
-                    'nats-ring on-loss accept' to give up their data"
+                    'nats-ring on-loss accept' to give up their data, and afterwards 'nats-ring on-loss wait'"
             .to_owned();
         Self { what: LossWaitKind::Acceptance, lost, remaining_seconds: None, hint }
     }

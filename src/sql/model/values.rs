@@ -118,7 +118,7 @@ impl StoreFence<'_> {
         match other_ring {
             Some(other_ring) => WriteError::Foreign(format!(
                 "table '{}' is written by another ring, {other_ring}; if that ring no longer exists, take the table \
-                 over with `nats-ring store adopt`",
+                 over with `nats-ring store adopt --config FILE` and this ring's configuration file",
                 self.table
             )),
             None => WriteError::Over,

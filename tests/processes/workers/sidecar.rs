@@ -245,7 +245,7 @@ async fn bad_settings_are_rejected_with_their_cause() {
     for (url, flags, code, text) in [
         (&"9000".to_owned(), "", 2, "expected a URL such as"),
         (good, "--memory 1GiB", 2, "--memory applies only to cache nodes"),
-        (good, "--data-dir data", 2, "--data-dir applies only to cache nodes"),
+        (good, "--data-dir data", 2, "only to cache nodes and to sidecars with --state: add --state"),
         (good, "--worker-timeout 0s", 2, "from 1s to 1h"),
         (good, "--max-calls 0", 2, "from 1 to 10000"),
         (good, "--calls-per-key 0", 2, "from 1 to 10000"),

@@ -87,15 +87,15 @@ def kill_pod(kubectl: Kubectl) -> None:
 
 
 def replace_volumes(kubectl: Kubectl, pods: list[str], stop_pods: Callable[[], object]) -> None:
-    claims = ["persistentvolumeclaims", *(f"data-{pod}" for pod in pods)]
+    claims = [f"data-{pod}" for pod in pods]
 
     def volumes() -> set[str]:
-        return {claim["spec"]["volumeName"] for claim in kubectl.get(*claims)["items"]}
+        return {kubectl.get("persistentvolumeclaim", claim)["spec"]["volumeName"] for claim in claims}
 
     old_volumes = volumes()
 
     # A claim is removed once its pod has gone.
-    kubectl.run("delete", *claims, "--wait=false")
+    kubectl.run("delete", "persistentvolumeclaims", *claims, "--wait=false")
     stop_pods()
     wait_for_pods(kubectl, RINGS)
 

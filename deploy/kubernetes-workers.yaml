@@ -93,24 +93,27 @@ spec:
             # A change commits only once a majority of the replicas has it.
             - { name: NATS_RING_CONSISTENCY, value: quorum }
             - { name: NATS_RING_MEMORY, value: 512MiB }
+            # The worker needs more threads than this. An asynchronous one can keep the default of 128.
+            - { name: NATS_RING_MAX_CALLS, value: "24" }
             - { name: NATS_RING_DATA_DIR, value: /data/replicas }
             # After a full stop, partitions wait for their files instead of starting empty.
             - { name: NATS_RING_ON_LOSS, value: wait }
-            # The root file system is read-only, and `export` and `import` need temporary files.
-            - { name: TMPDIR, value: /data }
             # Lets a restarted container end the lease of the killed one.
             - { name: NATS_RING_LIFE_FILE, value: /data/life }
             - { name: NATS_RING_JOURNAL, value: 7d }
           # The limit covers the sidecar, which needs 20% more than NATS_RING_MEMORY, and the worker.
           # There is no CPU limit, because throttling delays heartbeats.
           resources: { requests: { cpu: 500m, memory: 1Gi }, limits: { memory: 1Gi } }
-          volumeMounts: [{ name: data, mountPath: /data }]
+          volumeMounts: [{ name: data, mountPath: /data }, { name: tmp, mountPath: /tmp }]
           # Only /health can restart the container. It responds as soon as the process runs, however long the node
           # waits for NATS, loads its files or syncs its replicas.
           startupProbe: { httpGet: { path: /health, port: http }, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 60 }
           livenessProbe: { httpGet: { path: /health, port: http }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
           readinessProbe: { httpGet: { path: /ready, port: http }, periodSeconds: 2, timeoutSeconds: 3, failureThreshold: 2 }
           securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
+      # The root file system is read-only. Temporary files stay off the data volume, because a worker such as gunicorn
+      # would otherwise hang together with that disk.
+      volumes: [{ name: tmp, emptyDir: {} }]
   volumeClaimTemplates:
     - metadata: { name: data }
       spec: { accessModes: [ReadWriteOnce], resources: { requests: { storage: 10Gi } } }

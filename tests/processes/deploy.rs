@@ -281,6 +281,34 @@ fn the_statefulsets_are_spread_have_volumes_and_lose_one_pod_at_a_time() {
     }
 }
 
+#[test]
+fn the_workers_manifest_follows_the_guide_in_threads_and_keeps_temporary_files_off_the_data_volume() {
+    let manifests = documents("kubernetes-workers.yaml");
+    let pod = &find(&manifests, "kind", "StatefulSet")["spec"]["template"]["spec"];
+    let container = &pod["containers"][0];
+    let environment = pod_environment(container, "", "");
+
+    let max_calls = format!("max-calls = {}\n", environment["NATS_RING_MAX_CALLS"]);
+    assert!(include_str!("../../docs/guides/production.md").contains(&max_calls));
+
+    let mount = find(items(&container["volumeMounts"]), "mountPath", "/tmp");
+    assert!(find(items(&pod["volumes"]), "name", mount["name"].as_str().unwrap())["emptyDir"].is_object());
+    assert!(!environment.contains_key("TMPDIR"));
+}
+
+#[test]
+fn the_nats_configuration_of_the_production_guide_is_valid_and_has_the_required_settings() {
+    let from_block = include_str!("../../docs/guides/production.md").split_once("```conf\n").unwrap().1;
+    let configuration = from_block.split_once("```").unwrap().0;
+    assert_nats_settings(configuration);
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, configuration).unwrap();
+
+    let checked = Command::new(cli::nats_server()).args(["-t", "-c"]).arg(file.path()).output().unwrap();
+    assert!(checked.status.success(), "{checked:?}");
+}
+
 /// A pod that waits for a machine of its own would block every rolling update.
 #[test]
 fn the_autoscaled_workers_can_outnumber_the_machines() {

@@ -29,7 +29,7 @@ HEADLINE_ROWS = {
         "Sums for 1,000 keys",
         "Sums for 400,000 keys",
     ],
-    "Own service": ["Time of a library call to a worker"],
+    "Own service, behind a sidecar": ["Time of a library call to a worker"],
     "Cache": [
         "Library get, 1,024 in flight",
         "Library `eventual` write, 1,024 in flight",

@@ -167,9 +167,10 @@ fn log(ring: &RingName, node: &NodeName, event: &Event) {
         Event::Lost { partition, accepted: false } => {
             tracing::error!(
                 %node, %partition,
-                "no replica survived: the partition is unavailable until a node returns with its files, or the \
-                 loss is accepted ({})",
-                ring.command("on-loss accept")
+                "no replica survived: the partition is unavailable until a node returns with its files; to give up \
+                 its data, run '{}', and afterwards '{}'",
+                ring.command("on-loss accept"),
+                ring.command("on-loss wait")
             );
         }
         Event::StartsEmptyLater { partition, after } => {

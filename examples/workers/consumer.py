@@ -17,7 +17,8 @@ from urllib.parse import unquote
 INSTANCE = uuid.uuid4().hex  # tells the sidecar when this process has restarted
 SCHEMA = """
     CREATE TABLE IF NOT EXISTS owners (part INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);
-    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER, sequence INTEGER, stored_at REAL)"""
+    CREATE TABLE IF NOT EXISTS totals (
+        key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL, stored_at REAL NOT NULL)"""
 # Changes no row if a later owner has written.
 FENCE = """
     INSERT INTO owners VALUES (?, ?)

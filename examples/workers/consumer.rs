@@ -17,7 +17,8 @@ use rusqlite::Connection;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS owners (part INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);
-    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER, sequence INTEGER, stored_at INTEGER)";
+    CREATE TABLE IF NOT EXISTS totals (
+        key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL, stored_at INTEGER NOT NULL)";
 /// Changes no row if a later owner has written.
 const FENCE: &str = "
     INSERT INTO owners VALUES (?, ?)

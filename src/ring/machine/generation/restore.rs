@@ -17,7 +17,7 @@ use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time, Version};
+use crate::types::{Capability, CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time, Version};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -241,7 +241,8 @@ pub(crate) fn has_outlived_files(state: &MachineState) -> bool {
 ///
 /// A killed node cannot know whether the others stopped with it, and the store that knew is lost. A node that had run
 /// on would have restored a newer claim. So the files count as current only if another member of the set is back, or
-/// most of the nodes that the files name. A node that is back without its own files confirms nothing.
+/// most of the nodes that the files name. A node that is back without its own files confirms nothing. In a stateful
+/// ring, an operator can end the wait by forgetting the other members, as if the store had not been lost.
 pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
     let in_files = &state.restoring.backup.members_in_files;
     let me = &state.identity.node;
@@ -254,6 +255,12 @@ pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
     let is_back = |id: &NodeId| state.view.successor(id).is_some();
     let others = || claim.replicas.iter().filter(|id| id.node != *me);
     if others().next().is_none() || others().any(is_back) {
+        return false;
+    }
+
+    let is_forgotten = |id: &NodeId| state.view.members.get(&id.node).is_some_and(|seen| seen.record.is_forgotten());
+    let is_stateful = state.view.facts_of(me).is_some_and(|facts| facts.has(Capability::DiskRecovery));
+    if is_stateful && others().all(is_forgotten) {
         return false;
     }
 

@@ -254,6 +254,34 @@ async fn nodes_that_have_run_without_their_volumes_resume_from_them() {
     durable.assert_counts(1).await;
 }
 
+#[tokio::test]
+async fn the_only_current_files_are_used_after_metadata_loss_once_the_other_replica_is_forgotten() {
+    let mut durable = DurableRing::start("--sync").await;
+    durable.increment(KEYS, "with-three-nodes").await;
+
+    durable.ring.cluster.take("w3").drain(LIMIT).await;
+    durable.increment(KEYS, "with-two-nodes").await;
+    durable.crash(&["w1", "w2"]);
+
+    std::fs::remove_dir_all(durable.data_dir("w2")).unwrap();
+    durable.ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+
+    for name in ["w1", "w3", "w2"] {
+        durable.spawn(name).wait_log("lease acquired", LIMIT).await;
+    }
+
+    durable.ring.billing.wait_for_output("status", &["3 active"]).await;
+    durable.ring.node("w1").wait_log("no replica survived", LIMIT).await;
+    durable.assert_rejects_calls().await;
+
+    durable.ring.cluster.take("w2").drain(LIMIT).await;
+    durable.ring.billing.run("forget w2", 0).await;
+    durable.assert_counts(2).await;
+
+    durable.spawn("w2");
+    durable.ring.settled().await;
+}
+
 /// Only Linux has a boot ID.
 #[cfg(target_os = "linux")]
 mod reboot {

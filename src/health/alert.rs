@@ -174,10 +174,10 @@ impl AlertKind {
                 "for a directory DIR of unused files: if a cache lacks entries, run 'nats-ring restore DIR'; if \
                  workers' state is missing and at least two nodes have such files, stop all nodes, replace each node's \
                  files with its unused ones, delete the ring's bucket, and start a node that has none last, with an \
-                 empty directory. That undoes later writes in all partitions, so keep a copy of the current files. \
-                 Delete DIR once nothing is missing. For the files of another --node: to return to \
-                 their data, stop all nodes, delete the ring's bucket, and start the nodes under their former names; \
-                 otherwise delete those files"
+                 empty directory; if partitions then wait for that node, stop it and run 'nats-ring forget NODE'. That \
+                 undoes later writes in all partitions, so keep a copy of the current files. Delete DIR once nothing \
+                 is missing. For the files of another --node: to return to their data, stop all nodes, delete the \
+                 ring's bucket, and start the nodes under their former names; otherwise delete those files"
             }
             Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
             Self::LeasesDiffer => "restart nodes until all have the same --lease",
@@ -282,7 +282,7 @@ impl AlertTracker {
     }
 
     fn observe(&mut self, now: Time, kind: AlertKind, detail: &str) -> Option<AlertChange> {
-        let detail: String = detail.chars().take(DETAIL_MAX_CHARS).collect();
+        let detail = shorten(detail);
         let since = *self.condition_since.entry(kind).or_insert(now);
         match self.raised.get_mut(&kind) {
             Some(alert) if alert.is_active => {
@@ -324,9 +324,26 @@ impl AlertTracker {
     }
 }
 
+/// Limits a detail's length, and marks the cut.
+fn shorten(detail: &str) -> String {
+    if detail.chars().count() <= DETAIL_MAX_CHARS {
+        return detail.to_owned();
+    }
+
+    detail.chars().take(DETAIL_MAX_CHARS - 1).chain(['…']).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_detail_that_is_cut_ends_in_an_ellipsis() {
+        let longest = "é".repeat(DETAIL_MAX_CHARS);
+
+        assert_eq!(shorten(&longest), longest);
+        assert_eq!(shorten(&format!("{longest}x")), longest.replacen('é', "", 1) + "…");
+    }
 
     #[test]
     fn a_persistent_condition_is_raised_once_survives_a_gap_and_is_listed_for_an_hour() {

@@ -167,10 +167,9 @@ fn log(ring: &RingName, node: &NodeName, event: &Event) {
         Event::Lost { partition, accepted: false } => {
             tracing::error!(
                 %node, %partition,
-                "no replica survived: the partition is unavailable until a node returns with its files; to give up \
-                 its data, run '{}', and afterwards '{}'",
-                ring.command("on-loss accept"),
-                ring.command("on-loss wait")
+                "no replica survived: the partition is unavailable until a node returns with its files; follow the \
+                 advice of '{}'",
+                ring.command("status")
             );
         }
         Event::StartsEmptyLater { partition, after } => {

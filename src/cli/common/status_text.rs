@@ -203,7 +203,7 @@ mod tests {
         let hint = &reports.waiting[0].waits.hint;
         assert_eq!(lines[0], format!("partitions 1 4: all replicas lost (a, b); waiting another 21 s; {hint}"));
         assert!(lines[1].starts_with("partitions 2 3: waiting for a, b; start those nodes with their files"));
-        assert!(lines[1].contains("nats-ring on-loss accept"), "{lines:?}");
+        assert!(lines[1].contains("only if none of them has files, run 'nats-ring on-loss accept'"), "{lines:?}");
         assert_eq!(lines[2], "and 2 more partitions");
     }
 

@@ -92,6 +92,9 @@ pub(crate) enum LossEnd {
 impl Loss {
     /// The error message for callers.
     fn reason(&self, now: Time) -> String {
+        const ADVICE: &str = "start each of those nodes that still has its data directory, and then follow the advice \
+                              of 'nats-ring status'";
+
         let Self { nodes, end } = self;
         match end {
             LossEnd::EmptyStart(until) => {
@@ -100,15 +103,12 @@ impl Loss {
                     until.since(now).as_secs() + 1
                 )
             }
-            LossEnd::SecondNode => format!(
-                "the partition waits for a second node that has a replica ({nodes}): start that node with its data \
-                 directory, or if the data is gone, follow the advice of 'nats-ring status'"
-            ),
-            LossEnd::Acceptance => format!(
-                "the partition waits for a stopped node that has a replica ({nodes}): start that node with its data \
-                 directory, or if the data is gone, run 'nats-ring on-loss accept', and afterwards \
-                 'nats-ring on-loss wait'"
-            ),
+            LossEnd::SecondNode => {
+                format!("the partition waits for a second node that has a replica ({nodes}): {ADVICE}")
+            }
+            LossEnd::Acceptance => {
+                format!("the partition waits for a stopped node that has a replica ({nodes}): {ADVICE}")
+            }
         }
     }
 }
@@ -363,7 +363,7 @@ mod tests {
         let reason = |partition, deadline| table.loss_reason(partition, at(2), at(deadline));
         assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
         assert_eq!((reason(lost, 13), reason(healthy, 7)), (None, None));
-        let advice = "'nats-ring on-loss accept --platform r', and afterwards 'nats-ring on-loss wait --platform r'";
+        let advice = "that still has its data directory, and then follow the advice of 'nats-ring status --platform r'";
         assert!(reason(accepted, 900).unwrap().ends_with(advice));
 
         table.set_lost(BTreeMap::new());

@@ -171,7 +171,7 @@ async fn the_error_of_a_partition_that_waits_says_to_start_its_node() {
     let owner = fixture.owner("key");
     fixture.ring.crash(&owner).await;
     fixture.ring.advance(SECOND * 20).await;
-    assert_fails(fixture.run("key", json!({})).await, "unavailable", "start that node with its data directory");
+    assert_fails(fixture.run("key", json!({})).await, "unavailable", "that still has its data directory");
 
     fixture.start(&[&owner]).await;
     assert_eq!(fixture.add("key").await, 2);

@@ -119,8 +119,8 @@ fn create_folder(folder: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    // Creating the folder would fail with "File exists".
-    if let Ok(target) = folder.read_link() {
+    // Creating the folder would fail with "File exists". The components lack a trailing slash, which hides a link.
+    if let Ok(target) = folder.components().as_path().read_link() {
         let cause = format!("{} links to {}, which is not a directory", folder.display(), target.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, cause));
     }
@@ -485,7 +485,7 @@ mod tests {
         let link = folder.path().join("data");
         std::os::unix::fs::symlink(folder.path().join("volume"), &link)?;
 
-        for path in [link.clone(), link.join("replicas")] {
+        for path in [link.clone(), link.join(""), link.join("replicas")] {
             let error = check_writable(&path).unwrap_err().to_string();
             assert!(error.ends_with("volume, which is not a directory"), "{error}");
         }

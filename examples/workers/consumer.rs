@@ -18,17 +18,19 @@ use rusqlite::Connection;
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS owners (part INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);
     CREATE TABLE IF NOT EXISTS totals (
-        key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL, stored_at INTEGER NOT NULL)";
+        key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL, stored_at INTEGER NOT NULL,
+        restarted_after INTEGER NOT NULL)";
 /// Changes no row if a later owner has written.
 const FENCE: &str = "
     INSERT INTO owners VALUES (?, ?)
     ON CONFLICT DO UPDATE SET epoch = excluded.epoch WHERE epoch <= excluded.epoch";
-/// Changes no row if the message was already applied. The time tells new messages if a stream reuses its sequences.
+/// Changes no row if the message was already applied. The times matter if the stream is recreated or restored.
 const ADD: &str = "
-    INSERT INTO totals VALUES (?, ?, ?, ?)
+    INSERT INTO totals VALUES (?, ?, ?, ?, 0)
     ON CONFLICT DO UPDATE
-    SET total = total + excluded.total, sequence = excluded.sequence, stored_at = max(stored_at, excluded.stored_at)
-    WHERE sequence < excluded.sequence OR stored_at < excluded.stored_at";
+    SET total = total + excluded.total, sequence = excluded.sequence, stored_at = max(stored_at, excluded.stored_at),
+        restarted_after = iif(sequence < excluded.sequence, restarted_after, stored_at)
+    WHERE stored_at < excluded.stored_at OR (sequence < excluded.sequence AND restarted_after < excluded.stored_at)";
 
 #[derive(serde::Deserialize)]
 struct Order {

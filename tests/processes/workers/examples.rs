@@ -71,7 +71,8 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
     tokio::join!(join_all(["a", "__proto__", "é ü", "a\r\nb", "%41"].map(count)), replace_workers);
 }
 
-/// Deleting the ring's JetStream consumers makes it deliver every message again. A recreated stream reuses the sequences.
+/// Deleting the ring's JetStream consumers makes it deliver every message again. A recreated stream reuses the sequences,
+/// and a backup that replaces it brings back old messages with higher ones.
 async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
@@ -102,12 +103,26 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
         }
     }
 
+    let backup = folder.path().join("backup").display().to_string();
+    billing.nats(&format!("stream backup ORDERS {backup} --no-progress --no-consumers")).await;
+
     billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
     billing.add_orders(64, json!({})).await;
     join_all((0..10).map(async |key| billing.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
 
     let node = start();
     until("the new stream's messages are applied", || number("SELECT sum(total) FROM totals") == Ok(90)).await;
+
+    node.sigint();
+    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+
+    billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    billing.nats(&format!("stream restore {backup} --no-progress")).await;
+    join_all((0..10).map(async |key| billing.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
+
+    let node = start();
+    until("every key is past the backup", || number("SELECT min(sequence) FROM totals") == Ok(21)).await;
+    assert_eq!(number("SELECT sum(total) FROM totals"), Ok(120));
 
     node.sigint();
     assert_eq!(node.wait_exit(LIMIT).await, Some(0));

@@ -197,7 +197,9 @@ impl AlertKind {
             }
             Self::StateQuota => "raise --state-quota on all nodes, or --memory if that is not set",
             Self::ConsumerMissed => {
-                "fix the cause; if the ring needs those messages, publish them again, which also reaches other consumers"
+                "fix the cause; after a restore, a worker that recognises repeats can catch up with 'nats-ring stream \
+                 replay --from oldest'; otherwise publish the messages whose effects are missing again, which makes \
+                 them new for every consumer"
             }
             Self::StateStalled => {
                 "fix the cause; 'nats-ring state get KEY' shows the details, and 'nats-ring state list --failing' any keys that fail"

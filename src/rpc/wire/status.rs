@@ -89,9 +89,10 @@ impl LossWait {
     /// A wait that ends when an operator accepts the loss.
     #[doc(hidden)]
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
-        let hint = "start those nodes with their files, or follow the alert unused-files if they run already; only if \
-                    none of them has files, run 'nats-ring on-loss accept', which starts the partition empty, and \
-                    once it is served, 'nats-ring on-loss wait'"
+        let hint = "start those nodes with their files, or follow the alert unused-files if they run already; if one \
+                    has lost its files for good, stop it and run 'nats-ring forget NODE'; only if none of them has \
+                    files, run 'nats-ring on-loss accept', which starts the partition empty, and once it is served, \
+                    'nats-ring on-loss wait'"
             .to_owned();
         Self { what: LossWaitKind::Acceptance, lost, remaining_seconds: None, hint }
     }

@@ -270,8 +270,7 @@ async fn the_only_current_files_are_used_after_metadata_loss_once_the_other_repl
         durable.spawn(name).wait_log("lease acquired", LIMIT).await;
     }
 
-    durable.ring.billing.wait_for_output("status", &["3 active"]).await;
-    durable.ring.node("w1").wait_log("no replica survived", LIMIT).await;
+    durable.ring.billing.wait_for_output("status", &["3 active", "stop it and run 'nats-ring forget NODE"]).await;
     durable.assert_rejects_calls().await;
 
     durable.ring.cluster.take("w2").drain(LIMIT).await;

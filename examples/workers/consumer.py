@@ -17,20 +17,15 @@ from urllib.parse import unquote
 INSTANCE = uuid.uuid4().hex  # tells the sidecar when this process has restarted
 SCHEMA = """
     CREATE TABLE IF NOT EXISTS owners (part INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);
-    CREATE TABLE IF NOT EXISTS totals (
-        key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL, stored_at REAL NOT NULL,
-        restarted_after REAL NOT NULL)"""
+    CREATE TABLE IF NOT EXISTS applied (stored_at TEXT, sequence INTEGER, PRIMARY KEY (stored_at, sequence));
+    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER NOT NULL)"""
 # Changes no row if a later owner has written.
 FENCE = """
     INSERT INTO owners VALUES (?, ?)
     ON CONFLICT DO UPDATE SET epoch = excluded.epoch WHERE epoch <= excluded.epoch"""
-# Changes no row if the message was already applied. The times matter if the stream is recreated or restored.
-ADD = """
-    INSERT INTO totals VALUES (?, ?, ?, julianday(?), 0)
-    ON CONFLICT DO UPDATE
-    SET total = total + excluded.total, sequence = excluded.sequence, stored_at = max(stored_at, excluded.stored_at),
-        restarted_after = iif(sequence < excluded.sequence, restarted_after, stored_at)
-    WHERE stored_at < excluded.stored_at OR (sequence < excluded.sequence AND restarted_after < excluded.stored_at)"""
+# Changes no row for a repeat. Delete old rows once neither the stream nor a backup of it has their messages.
+RECORD = "INSERT OR IGNORE INTO applied VALUES (?, ?)"
+ADD = "INSERT INTO totals VALUES (?, ?) ON CONFLICT DO UPDATE SET total = total + excluded.total"
 
 database = sqlite3.connect(os.environ.get("DATABASE", "totals.db"), check_same_thread=False)
 database.executescript(SCHEMA)
@@ -47,8 +42,8 @@ def apply(messages: list[dict[str, Any]]) -> None:
             raise FencedError("the partition has a later owner")
 
     for message in messages:
-        amount = operator.index(message["body"]["amount"])
-        database.execute(ADD, (message["key"], amount, message["sequence"], message["timestamp"]))
+        if database.execute(RECORD, (message["timestamp"], message["sequence"])).rowcount == 1:
+            database.execute(ADD, (message["key"], operator.index(message["body"]["amount"])))
 
 
 def total(key: str) -> dict[str, int]:

@@ -17,20 +17,15 @@ use rusqlite::Connection;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS owners (part INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);
-    CREATE TABLE IF NOT EXISTS totals (
-        key TEXT PRIMARY KEY, total INTEGER NOT NULL, sequence INTEGER NOT NULL, stored_at INTEGER NOT NULL,
-        restarted_after INTEGER NOT NULL)";
+    CREATE TABLE IF NOT EXISTS applied (stored_at INTEGER, sequence INTEGER, PRIMARY KEY (stored_at, sequence));
+    CREATE TABLE IF NOT EXISTS totals (key TEXT PRIMARY KEY, total INTEGER NOT NULL)";
 /// Changes no row if a later owner has written.
 const FENCE: &str = "
     INSERT INTO owners VALUES (?, ?)
     ON CONFLICT DO UPDATE SET epoch = excluded.epoch WHERE epoch <= excluded.epoch";
-/// Changes no row if the message was already applied. The times matter if the stream is recreated or restored.
-const ADD: &str = "
-    INSERT INTO totals VALUES (?, ?, ?, ?, 0)
-    ON CONFLICT DO UPDATE
-    SET total = total + excluded.total, sequence = excluded.sequence, stored_at = max(stored_at, excluded.stored_at),
-        restarted_after = iif(sequence < excluded.sequence, restarted_after, stored_at)
-    WHERE stored_at < excluded.stored_at OR (sequence < excluded.sequence AND restarted_after < excluded.stored_at)";
+/// Changes no row for a repeat. Delete old rows once neither the stream nor a backup of it has their messages.
+const RECORD: &str = "INSERT OR IGNORE INTO applied VALUES (?, ?)";
+const ADD: &str = "INSERT INTO totals VALUES (?, ?) ON CONFLICT DO UPDATE SET total = total + excluded.total";
 
 #[derive(serde::Deserialize)]
 struct Order {
@@ -39,7 +34,7 @@ struct Order {
 
 struct Totals(Arc<Mutex<Connection>>);
 
-/// Stores the effect and the message's sequence in one transaction.
+/// Stores the effect and the message's timestamp and sequence in one transaction.
 fn apply(database: &mut Connection, grant: &Grant, message: &StreamMessage, amount: i64) -> Result<(), BoxError> {
     let transaction = database.transaction()?;
     if transaction.execute(FENCE, (grant.partition.get(), i64::try_from(grant.token.epoch.get())?))? == 0 {
@@ -48,7 +43,9 @@ fn apply(database: &mut Connection, grant: &Grant, message: &StreamMessage, amou
 
     let sequence = i64::try_from(message.sequence)?;
     let stored_at = i64::try_from(message.timestamp_nanos)?;
-    transaction.execute(ADD, (&message.key, amount, sequence, stored_at))?;
+    if transaction.execute(RECORD, (stored_at, sequence))? == 1 {
+        transaction.execute(ADD, (&message.key, amount))?;
+    }
 
     Ok(transaction.commit()?)
 }

@@ -72,7 +72,7 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
 }
 
 /// Deleting the ring's JetStream consumers makes it deliver every message again. A recreated stream reuses the sequences,
-/// and a backup that replaces it brings back old messages with higher ones.
+/// and a backup that replaces it brings back older messages, of which only some were applied.
 async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
@@ -89,14 +89,24 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
         NodeProcess::spawn_command("w1", command)
     };
 
-    for round in 1..=2 {
-        join_all((0..10).map(async |key| billing.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
-        let node = start();
-        until("every key is up to date", || number("SELECT sum(sequence) FROM totals") == Ok(100 * round - 45)).await;
-        assert_eq!(number("SELECT sum(total) FROM totals"), Ok(30 * round));
+    let publish = async |count: usize| {
+        for index in 0..count {
+            billing.publish(&format!("orders.k{}", index % 10), r#"{"amount":3}"#).await;
+        }
+    };
+
+    let assert_applied_and_stop = async |node: NodeProcess, count: i64| {
+        until("the messages are applied", || number("SELECT count(*) FROM applied") == Ok(count)).await;
+        billing.wait_for_line("status", "lag 0").await;
 
         node.sigint();
         assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+        assert_eq!(number("SELECT sum(total) FROM totals"), Ok(3 * count));
+    };
+
+    for round in 1..=2 {
+        publish(10).await;
+        assert_applied_and_stop(start(), 10 * round).await;
 
         for name in billing.api("CONSUMER.NAMES.ORDERS", Value::Null).await["consumers"].as_array().unwrap() {
             billing.api(&format!("CONSUMER.DELETE.ORDERS.{}", name.as_str().unwrap()), Value::Null).await;
@@ -104,30 +114,19 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
     }
 
     let backup = folder.path().join("backup").display().to_string();
+    publish(10).await;
     billing.nats(&format!("stream backup ORDERS {backup} --no-progress --no-consumers")).await;
 
     billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
     billing.add_orders(64, json!({})).await;
-    join_all((0..10).map(async |key| billing.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
-
-    let node = start();
-    until("the new stream's messages are applied", || number("SELECT sum(total) FROM totals") == Ok(90)).await;
-
-    node.sigint();
-    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+    publish(40).await;
+    assert_applied_and_stop(start(), 60).await;
 
     billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
     billing.nats(&format!("stream restore {backup} --no-progress")).await;
-    join_all((0..10).map(async |key| billing.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
+    assert_applied_and_stop(start(), 70).await;
 
-    let node = start();
-    until("every key is past the backup", || number("SELECT min(sequence) FROM totals") == Ok(21)).await;
-    assert_eq!(number("SELECT sum(total) FROM totals"), Ok(120));
-
-    node.sigint();
-    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
-
-    billing.publish("orders.k0", r#"{"amount":3}"#).await;
+    publish(1).await;
     database.execute("UPDATE owners SET epoch = 1000", []).unwrap();
     let _stale_owner = start();
     eventually(LIMIT, "the writes are fenced", || async {

@@ -56,9 +56,9 @@ pub(super) struct FeedSource {
     /// Whether this is a node that has not yet tried to lift the default limit on the bucket's consumers. The need can
     /// arise at any time, through an upgrade of the server.
     pub(super) may_lift_limit: Arc<AtomicBool>,
-    /// Whether a second consumer is requested while the first is slow to appear. A command has no time to start again,
+    /// How many consumers are requested for one filter while none has appeared. A command has no time to start again,
     /// but the nodes of a large ring would add to an overload.
-    pub(super) repeats_creation: bool,
+    pub(super) creation_attempts_max: usize,
 }
 
 /// Why a feed could not be opened.
@@ -212,7 +212,7 @@ impl FeedSource {
             tokio::select! {
                 biased;
                 Some(result) = attempts.next() => return result,
-                () = tokio::time::sleep(CREATION_REPEAT_DELAY), if self.repeats_creation => {}
+                () = tokio::time::sleep(CREATION_REPEAT_DELAY), if attempts.len() < self.creation_attempts_max => {}
             }
         }
     }

@@ -187,7 +187,7 @@ impl NatsStore {
             warnings: self.warnings.clone(),
             is_large_ring: Arc::clone(&self.is_large_ring),
             may_lift_limit: Arc::clone(&self.may_lift_limit),
-            repeats_creation: !self.for_node && self.connection.is_clustered(),
+            creation_attempts_max: if !self.for_node && self.connection.is_clustered() { usize::MAX } else { 1 },
         }
     }
 

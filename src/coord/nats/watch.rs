@@ -43,6 +43,9 @@ const KEYS_PER_RELIST_INTERVAL: usize = 256;
 /// node that wrongly gives up its feed makes the server send it every claim again.
 const LARGE_RING_MEMBERS: usize = 64;
 const LARGE_RING_SLOWDOWN: u32 = 3;
+/// Consumers requested per filter to replace a lost feed. If one of three servers is unreachable, a single attempt for
+/// each of three filters fails 70% of the time, and the reader sees no changes meanwhile.
+const RECOVERY_ATTEMPTS_MAX: usize = 4;
 /// Delay before rechecking a suspected rollback.
 const ROLLBACK_RECHECK_PAUSE: Duration = Duration::from_millis(400);
 
@@ -83,6 +86,8 @@ struct KvWatch {
     backoff: WatchBackoff,
     /// Consecutive opens that suggested a rollback or a deleted bucket.
     suspicions: u32,
+    /// Whether the last feed was lost, and has no replacement yet.
+    is_interrupted: bool,
 }
 
 /// The reader was dropped or the store was reset, so the watch ends.
@@ -112,6 +117,7 @@ pub(super) async fn start(
         lag: LagTracker::default(),
         backoff,
         suspicions: 0,
+        is_interrupted: false,
     };
 
     // Dropping the stream closes the channel, which ends the task.
@@ -166,6 +172,7 @@ impl KvWatch {
                     Ok(None) => {}
                     Ok(Some(reason)) => {
                         feed = None;
+                        self.is_interrupted = true;
                         self.source.connection.record_bucket_failure();
                         if self.send(WatchItem::Gap(reason)).await.is_err() { return }
                         let pause = self.backoff.record_loss(Instant::now());
@@ -176,7 +183,10 @@ impl KvWatch {
                     opening = None;
                     match self.finish_open(opened).await {
                         Err(WatchEnded) => return,
-                        Ok(OpenOutcome::Adopted(new)) => feed = Some(*new),
+                        Ok(OpenOutcome::Adopted(new)) => {
+                            feed = Some(*new);
+                            self.is_interrupted = false;
+                        }
                         Ok(OpenOutcome::RetryAfter(pause)) => opening = Some(self.open(pause)),
                     }
                     listing = LastListing::now();
@@ -205,6 +215,13 @@ impl KvWatch {
 
     fn is_large_ring_watch(&self) -> bool {
         self.source.scope == WatchScope::Ring && self.source.is_large_ring.load(Ordering::Relaxed)
+    }
+
+    fn creation_attempts_max(&self) -> usize {
+        let is_large_ring = self.source.is_large_ring.load(Ordering::Relaxed);
+        let is_urgent = self.is_interrupted && self.source.connection.is_clustered() && !is_large_ring;
+
+        self.source.creation_attempts_max.max(if is_urgent { RECOVERY_ATTEMPTS_MAX } else { 1 })
     }
 
     /// The factor by which relists slow down.
@@ -241,7 +258,11 @@ impl KvWatch {
     /// Opens a feed after `pause`, with its heartbeat interval and timeout multiplied by `slowdown`.
     fn open_with(&mut self, pause: Duration, slowdown: u32) -> PendingOpen {
         self.position_at_open = self.position.get();
-        let source = FeedSource { idle_heartbeat: self.source.idle_heartbeat * slowdown, ..self.source.clone() };
+        let source = FeedSource {
+            idle_heartbeat: self.source.idle_heartbeat * slowdown,
+            creation_attempts_max: self.creation_attempts_max(),
+            ..self.source.clone()
+        };
         let silence_max = self.backoff.silence_max() * slowdown;
 
         async move {

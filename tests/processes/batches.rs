@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -24,6 +25,14 @@ async fn batch_responses_keep_command_order_across_owners() {
     let answer = http.post(&url, &json!({"commands": (0..1000).map(set).collect::<Vec<_>>()})).await.unwrap();
     let answers = answer.json()["answers"].as_array().unwrap().clone();
     assert!(answers.len() == 1000 && answers.iter().all(|answer| answer["success"] == true), "{}", answer.text());
+
+    // The last replicas may still be joining their sets, which `strong` needs.
+    let strong_count = nodes[0].url("/v1/count?consistency=strong").await;
+    eventually(READY, "all replicas are in sync", || async {
+        let response = http.get(&strong_count).await?;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
 
     let mixed = json!([
         {"command": "get", "key": "key-7"},

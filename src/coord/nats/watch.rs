@@ -86,8 +86,8 @@ struct KvWatch {
     backoff: WatchBackoff,
     /// Consecutive opens that suggested a rollback or a deleted bucket.
     suspicions: u32,
-    /// Whether the last feed was lost, and has no replacement yet.
-    is_interrupted: bool,
+    /// `None` from the loss of a feed until its replacement is adopted.
+    feed: Option<KvFeed>,
 }
 
 /// The reader was dropped or the store was reset, so the watch ends.
@@ -117,7 +117,7 @@ pub(super) async fn start(
         lag: LagTracker::default(),
         backoff,
         suspicions: 0,
-        is_interrupted: false,
+        feed: None,
     };
 
     // Dropping the stream closes the channel, which ends the task.
@@ -151,13 +151,12 @@ impl KvWatch {
         let mut connected = self.source.connection.connected();
         connected.mark_unchanged();
 
-        let mut feed: Option<KvFeed> = None;
         let mut opening: Option<PendingOpen> = Some(futures::future::ready(Ok(first)).boxed());
         let mut listing = LastListing::now();
 
         loop {
-            if let Some(feed) = feed.as_mut()
-                && self.is_large_ring_watch()
+            if self.is_large_ring_watch()
+                && let Some(feed) = self.feed.as_mut()
             {
                 feed.tolerate_silence(self.backoff.silence_max() * LARGE_RING_SLOWDOWN);
             }
@@ -167,12 +166,11 @@ impl KvWatch {
 
             tokio::select! {
                 () = self.items.closed() => return,
-                event = next_event(&mut feed) => match self.handle_event(event).await {
+                event = next_event(&mut self.feed) => match self.handle_event(event).await {
                     Err(WatchEnded) => return,
                     Ok(None) => {}
                     Ok(Some(reason)) => {
-                        feed = None;
-                        self.is_interrupted = true;
+                        self.feed = None;
                         self.source.connection.record_bucket_failure();
                         if self.send(WatchItem::Gap(reason)).await.is_err() { return }
                         let pause = self.backoff.record_loss(Instant::now());
@@ -183,10 +181,7 @@ impl KvWatch {
                     opening = None;
                     match self.finish_open(opened).await {
                         Err(WatchEnded) => return,
-                        Ok(OpenOutcome::Adopted(new)) => {
-                            feed = Some(*new);
-                            self.is_interrupted = false;
-                        }
+                        Ok(OpenOutcome::Adopted(new)) => self.feed = Some(*new),
                         Ok(OpenOutcome::RetryAfter(pause)) => opening = Some(self.open(pause)),
                     }
                     listing = LastListing::now();
@@ -219,7 +214,7 @@ impl KvWatch {
 
     fn creation_attempts_max(&self) -> usize {
         let is_large_ring = self.source.is_large_ring.load(Ordering::Relaxed);
-        let is_urgent = self.is_interrupted && self.source.connection.is_clustered() && !is_large_ring;
+        let is_urgent = self.feed.is_none() && self.source.connection.is_clustered() && !is_large_ring;
 
         self.source.creation_attempts_max.max(if is_urgent { RECOVERY_ATTEMPTS_MAX } else { 1 })
     }
@@ -404,7 +399,7 @@ impl KvWatch {
         }
     }
 
-    async fn send(&self, item: WatchItem) -> Result<(), WatchEnded> {
+    async fn send(&mut self, item: WatchItem) -> Result<(), WatchEnded> {
         self.items.send(item).await.map_err(|_| WatchEnded)
     }
 }

@@ -8,6 +8,7 @@ mod cluster;
 mod edited;
 mod fixture;
 mod large;
+mod lost_requests;
 mod server;
 mod suite;
 

@@ -11,7 +11,9 @@ use crate::coord::{
     RingConfig, Update,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version};
+use crate::types::{
+    Capability, CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version,
+};
 
 /// A record and the revision it was seen at.
 #[derive(Debug, Clone, PartialEq, Hash)]
@@ -322,6 +324,11 @@ impl View {
     /// The facts that the node has last announced, in any incarnation.
     pub(crate) fn facts_of(&self, node: &NodeName) -> Option<&MemberFacts> {
         self.facts.get(node)
+    }
+
+    /// Whether the node has announced `Capability::DiskRecovery`.
+    pub(crate) fn has_disk_recovery(&self, node: &NodeName) -> bool {
+        self.facts_of(node).is_some_and(|facts| facts.has(Capability::DiskRecovery))
     }
 
     /// Each member's name, record and facts.

@@ -5,7 +5,7 @@ use super::coordinator::{self, failure_detector, gc, planning};
 use super::generation::restore;
 use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
-use super::partition::{self, eligibility, followers, grace, handoff, hooks, recovery, refill, replica_set};
+use super::partition::{self, followers, grace, handoff, hooks, recovery, refill, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
 use crate::coord::{CasError, ExtendedUpdate, Key, Record, Revision, Update};
 use crate::ring::event::Event;
@@ -164,7 +164,7 @@ fn apply_update(state: &mut MachineState, extended: ExtendedUpdate) {
     }
 
     let has_memory_changed = member.as_ref().map(|node| state.view.memory_of(node)) != memory_before;
-    let may_be_answer = member.is_some() && eligibility::has_capability(state, &state.identity.node);
+    let may_be_answer = member.is_some() && state.view.has_disk_recovery(&state.identity.node);
     let may_change_successors = (has_memory_changed || may_be_answer) && awaits_successors(state);
 
     // Partitions may be waiting for that node's files, for its return, or for it to take over.

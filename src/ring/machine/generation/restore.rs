@@ -17,7 +17,7 @@ use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Capability, CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time, Version};
+use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time, Version};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -259,8 +259,7 @@ pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
     }
 
     let is_forgotten = |id: &NodeId| state.view.members.get(&id.node).is_some_and(|seen| seen.record.is_forgotten());
-    let is_stateful = state.view.facts_of(me).is_some_and(|facts| facts.has(Capability::DiskRecovery));
-    if is_stateful && others().all(is_forgotten) {
+    if state.view.has_disk_recovery(me) && others().all(is_forgotten) {
         return false;
     }
 

@@ -12,11 +12,6 @@ use crate::types::{Capability, NodeId, NodeName, PartitionId};
 /// Bounds the claim's size if nodes keep passing through a set that stays too small.
 const ELIGIBLE_MAX: usize = 8;
 
-/// Whether the node has announced `Capability::DiskRecovery`.
-pub(crate) fn has_capability(state: &MachineState, node: &NodeName) -> bool {
-    state.view.facts_of(node).is_some_and(|facts| facts.has(Capability::DiskRecovery))
-}
-
 /// How many replicas must be in sync for a write to be acknowledged.
 pub(super) fn replicas_needed(state: &MachineState) -> usize {
     let config = state.view.plan.as_ref().map(|plan| &plan.record.config);
@@ -26,7 +21,7 @@ pub(super) fn replicas_needed(state: &MachineState) -> usize {
 fn has_eligible_nodes(state: &MachineState, set: &[NodeId]) -> bool {
     let needed = replicas_needed(state);
 
-    needed > 1 && set.len() < needed && has_capability(state, &state.identity.node)
+    needed > 1 && set.len() < needed && state.view.has_disk_recovery(&state.identity.node)
 }
 
 /// The eligible nodes of a claim that replaces the partition's current one, and has `set` as its in-sync set.

@@ -225,7 +225,7 @@ fn is_supported(state: &MachineState) -> bool {
     let mut members = state.current_plan().into_iter().flat_map(|plan| &plan.members);
     let is_capable = |node| state.view.facts_of(node).is_none_or(|facts| facts.has(Capability::DiskRecovery));
 
-    eligibility::has_capability(state, &state.identity.node)
+    state.view.has_disk_recovery(&state.identity.node)
         && state.is_replicating()
         && members.all(|member| is_capable(&member.id.node))
 }

@@ -29,7 +29,7 @@
 
 mod claim;
 mod completeness;
-pub(super) mod eligibility;
+mod eligibility;
 mod exclusion;
 pub(super) mod followers;
 pub(super) mod grace;

@@ -11,8 +11,9 @@ use crate::coord::{
     ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, LeaseState, Member, MemberState, OnLoss, Record, RingConfig,
 };
 use crate::ring::io::{Input, YieldCause};
+use crate::ring::machine::generation::restore;
 use crate::ring::report::PartitionWait;
-use crate::types::{Consistency, Epoch, Incarnation, NodeId, PartitionId, Version};
+use crate::types::{Consistency, Epoch, Generation, Incarnation, NodeId, PartitionId, Version};
 
 const PARTITION: PartitionId = PartitionId::new(0);
 const VERSION: &str = "0.8.0+disk-recovery.wal";
@@ -38,6 +39,11 @@ fn member_of(id: &NodeId, change: impl FnOnce(&mut Member)) -> (Key, Record) {
 
     change(&mut record);
     (key, Record::Member(record))
+}
+
+fn forget(member: &mut Member) {
+    member.state = MemberState::Left;
+    member.replicates = false;
 }
 
 fn config(consistency: Consistency, on_loss: OnLoss) -> RingConfig {
@@ -120,11 +126,7 @@ fn a_restarted_node_waits_for_a_second_and_then_claims_without_dropping_a_name()
 
 #[test]
 fn a_node_that_is_forgotten_or_has_run_without_its_files_counts_as_the_second() {
-    let forgotten = member_of(&node(3, 0), |member| {
-        member.state = MemberState::Left;
-        member.replicates = false;
-    });
-
+    let forgotten = member_of(&node(3, 0), forget);
     let emptied = member_of(&node(3, 1), |member| member.incarnation.id = Uuid::from_u64_pair(77, 1));
 
     for record in [forgotten, emptied] {
@@ -132,6 +134,28 @@ fn a_node_that_is_forgotten_or_has_run_without_its_files_counts_as_the_second() 
         harness.see(record);
 
         assert_eq!(harness.ack("own.0"), ["recover 0 e4 from n1#1"]);
+    }
+}
+
+#[test]
+fn after_metadata_loss_only_a_stateful_node_trusts_its_files_once_all_other_replicas_are_forgotten() {
+    let set = [node(1, 0), node(2, 0), node(3, 0)];
+    let (_, Record::Own(restored)) = claim(3, &set, HELD) else { panic!("a claim") };
+
+    for (version, forgotten, may_be_stale) in [
+        (VERSION, &set[..0], true),
+        (VERSION, &set[2..], true),
+        (VERSION, &set[1..], false),
+        ("0.8.0", &set[1..], true),
+    ] {
+        let members = forgotten.iter().map(|id| member_of(id, forget)).collect();
+        let mut harness = Harness::announcing(version, me().incarnation.id, members);
+
+        let state = &mut harness.machine.state;
+        state.identity.generation = Generation::new(2);
+        state.restoring.backup.members_in_files = set.iter().cloned().collect();
+
+        assert_eq!(restore::may_files_be_stale(state, &restored), may_be_stale, "{version} {forgotten:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{NodeName, Time};
+use crate::types::{NodeName, Time, truncate};
 
 /// How long a resolved alert is listed.
 pub(super) const ALERT_RETENTION: Duration = Duration::from_secs(3600);
@@ -198,8 +198,8 @@ impl AlertKind {
             Self::StateQuota => "raise --state-quota on all nodes, or --memory if that is not set",
             Self::ConsumerMissed => {
                 "fix the cause; after a restore, a worker that recognises repeats can catch up with 'nats-ring stream \
-                 replay --from oldest'; otherwise publish the messages whose effects are missing again, which makes \
-                 them new for every consumer"
+                 replay --from oldest', unless the ring has --state or reads by partition; otherwise publish the \
+                 messages whose effects are missing again, which makes them new for every consumer"
             }
             Self::StateStalled => {
                 "fix the cause; 'nats-ring state get KEY' shows the details, and 'nats-ring state list --failing' any keys that fail"
@@ -284,7 +284,7 @@ impl AlertTracker {
     }
 
     fn observe(&mut self, now: Time, kind: AlertKind, detail: &str) -> Option<AlertChange> {
-        let detail = shorten(detail);
+        let detail = truncate(detail, DETAIL_MAX_CHARS);
         let since = *self.condition_since.entry(kind).or_insert(now);
         match self.raised.get_mut(&kind) {
             Some(alert) if alert.is_active => {
@@ -326,26 +326,9 @@ impl AlertTracker {
     }
 }
 
-/// Limits a detail's length, and marks the cut.
-fn shorten(detail: &str) -> String {
-    if detail.chars().count() <= DETAIL_MAX_CHARS {
-        return detail.to_owned();
-    }
-
-    detail.chars().take(DETAIL_MAX_CHARS - 1).chain(['…']).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_detail_that_is_cut_ends_in_an_ellipsis() {
-        let longest = "é".repeat(DETAIL_MAX_CHARS);
-
-        assert_eq!(shorten(&longest), longest);
-        assert_eq!(shorten(&format!("{longest}x")), longest.replacen('é', "", 1) + "…");
-    }
 
     #[test]
     fn a_persistent_condition_is_raised_once_survives_a_gap_and_is_listed_for_an_hour() {

@@ -61,7 +61,9 @@ pub(crate) use striped::Striped;
 pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;
 #[cfg(feature = "http")]
 pub(crate) use text::nearest_name;
-pub(crate) use text::{GET_AND_TOUCH, describe_bytes, describe_json_error, may_write, parse_duration, split_operation};
+pub(crate) use text::{
+    GET_AND_TOUCH, describe_bytes, describe_json_error, may_write, parse_duration, split_operation, truncate,
+};
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;

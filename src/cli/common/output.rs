@@ -9,6 +9,7 @@ use clap::ColorChoice;
 use serde::Serialize;
 
 use super::exit::CliError;
+use crate::types::truncate;
 
 /// Erases the terminal's current line.
 const ERASE_LINE: &str = "\r\x1b[2K";
@@ -62,10 +63,7 @@ pub(in crate::cli) const BUILD_NOTICE: Option<&str> = if cfg!(debug_assertions) 
 
 /// Like `one_line`, but truncates long text.
 pub(in crate::cli) fn truncated_line(text: &str) -> String {
-    match text.char_indices().nth(CELL_MAX_CHARS) {
-        Some((end, _)) => one_line(&text[..end]) + "…",
-        None => one_line(text),
-    }
+    one_line(&truncate(text, CELL_MAX_CHARS))
 }
 
 /// Escapes untrusted text so that it can neither control the terminal nor pass for another line.

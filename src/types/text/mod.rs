@@ -1,4 +1,4 @@
-//! Reads text that users or callers have written, and explains its mistakes. Also formats sizes for messages.
+//! Reads text that users or callers have written, and explains its mistakes. Also formats parts of messages.
 
 mod json_error;
 #[cfg(feature = "http")]
@@ -31,6 +31,15 @@ pub(crate) fn describe_bytes(bytes: u64) -> String {
     format!("{amount:.1} {}", UNITS[unit])
 }
 
+/// Limits `text` to `chars_max` characters. The last of them marks a cut.
+pub(crate) fn truncate(text: &str, chars_max: usize) -> String {
+    if text.chars().nth(chars_max).is_none() {
+        return text.to_owned();
+    }
+
+    text.chars().take(chars_max.saturating_sub(1)).chain(['…']).collect()
+}
+
 /// Like `humantime::parse_duration`, which panics if the nanoseconds carry over into more than `u64::MAX` seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     // Such a sum takes many digits, and either a very large number or hundreds of terms.
@@ -47,6 +56,12 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_text_that_is_cut_ends_in_an_ellipsis() {
+        assert_eq!(truncate("ééé", 3), "ééé");
+        assert_eq!(truncate("éééx", 3), "éé…");
+    }
 
     #[test]
     fn a_sum_just_beyond_the_longest_duration_is_an_error() {

@@ -2,13 +2,15 @@
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nats_ring::Ring;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::rpc::{CallError, Reply};
 use nats_ring::testing::TestRing;
 use nats_ring::types::NodeName;
+use nats_ring::{Caller, ErrorCode, Ring, ServiceError, async_trait};
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
@@ -140,4 +142,42 @@ async fn replicas_need_no_repair_under_steady_writes() {
     let compared: u64 = world.nodes.iter().map(|(_, service)| service.repair_stats().compared).sum();
     assert!(compared > KEYS as u64, "{compared}");
     assert_eq!(world.repaired(), 0);
+}
+
+/// Owners that let every call time out.
+#[derive(Default)]
+struct SilentOwners {
+    calls: AtomicUsize,
+    waiting: AtomicUsize,
+    waiting_max: AtomicUsize,
+}
+
+#[async_trait]
+impl Caller for SilentOwners {
+    async fn call(&self, _: Bytes, _: &str, _: Bytes, timeout: Duration) -> Result<Reply, CallError> {
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        let waiting = self.waiting.fetch_add(1, Ordering::Relaxed) + 1;
+        self.waiting_max.fetch_max(waiting, Ordering::Relaxed);
+
+        tokio::time::sleep(timeout).await;
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
+
+        Err(ServiceError::new(ErrorCode::Unavailable, "no response").into())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn comparisons_do_not_pile_up_while_the_owners_are_silent() {
+    let world = Fixture::new().await;
+    let (node, service) = world.nodes.iter().find(|(node, _)| !node.copies_held().is_empty()).unwrap();
+    let owners = Arc::new(SilentOwners::default());
+    let client = CacheClient::new(Arc::clone(&owners) as _, LIMITS);
+
+    // As many comparisons as a node of a large ring makes.
+    let replicas = vec![node.copies_held()[0]; 80];
+    tokio::spawn(Arc::clone(service).run_repair(client, move || replicas.clone()));
+    world.ring.advance(Duration::from_secs(60)).await;
+
+    assert!(owners.calls.load(Ordering::Relaxed) > 1, "the comparisons go on after a failure");
+    assert_eq!(owners.waiting_max.load(Ordering::Relaxed), 1);
 }

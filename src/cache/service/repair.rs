@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{join_all, join3};
 use serde::Serialize;
+use tokio::sync::Semaphore;
 
 use super::retention;
 use crate::cache::client::cache_client::CacheClient;
@@ -33,7 +34,7 @@ use crate::types::{
     CollectByInsertion, Consistency, ErrorCode, PartitionId, Process, Time, Version, run_catching_panic,
 };
 
-/// Period in which all replicas are compared, one after another.
+/// Period in which all replicas are compared, one after another. Slow owners lengthen it.
 const ROUND_DURATION: Duration = Duration::from_secs(40);
 /// Pause while the node has no replicas.
 const IDLE_DELAY: Duration = Duration::from_secs(5);
@@ -93,6 +94,9 @@ impl RepairHandler<'_> {
 
     /// Compares the replicas with their owners, round after round.
     async fn compare_replicas(&self, client: &CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
+        // Requests that were sent on schedule would pile up, with their retries, and keep an overloaded ring overloaded.
+        let digest_slot = &Semaphore::new(1);
+
         loop {
             let partitions = replicas();
             if partitions.is_empty() {
@@ -105,7 +109,7 @@ impl RepairHandler<'_> {
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
             let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| async move {
                 tokio::time::sleep(spacing * number).await;
-                run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
+                run_catching_panic("replica repair", self.compare_replica(client, partition, digest_slot)).await;
             });
 
             join_all(comparisons).await;
@@ -148,8 +152,8 @@ impl RepairHandler<'_> {
         }
     }
 
-    async fn compare_replica(&self, client: &CacheClient, id: PartitionId) {
-        match self.repair_replica(client, id).await {
+    async fn compare_replica(&self, client: &CacheClient, id: PartitionId, digest_slot: &Semaphore) {
+        match self.repair_replica(client, id, digest_slot).await {
             Ok(0) => {}
             Ok(repaired) => {
                 tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
@@ -160,13 +164,21 @@ impl RepairHandler<'_> {
     }
 
     /// Returns the number of entries repaired.
-    async fn repair_replica(&self, client: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
+    async fn repair_replica(
+        &self,
+        client: &CacheClient,
+        id: PartitionId,
+        digest_slot: &Semaphore,
+    ) -> Result<usize, CallError> {
+        let permit = digest_slot.acquire().await;
         let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
             return Ok(0);
         };
 
         let evictions = partition.read().map.evictions();
         let groups = self.differing_groups(client, &partition).await?;
+        drop(permit);
+
         add(&self.store.repairs.compared, partition.read().map.len() as u64);
 
         if partition.read().may_lack_entries() {

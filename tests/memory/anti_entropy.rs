@@ -9,7 +9,7 @@ use bytes::Bytes;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::rpc::{CallError, Reply};
 use nats_ring::testing::TestRing;
-use nats_ring::types::NodeName;
+use nats_ring::types::{NodeName, PartitionCount};
 use nats_ring::{Caller, ErrorCode, Ring, ServiceError, async_trait};
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
@@ -147,6 +147,7 @@ async fn replicas_need_no_repair_under_steady_writes() {
 /// Owners that let every call time out.
 #[derive(Default)]
 struct SilentOwners {
+    partitions: Option<PartitionCount>,
     calls: AtomicUsize,
     waiting: AtomicUsize,
     waiting_max: AtomicUsize,
@@ -164,6 +165,10 @@ impl Caller for SilentOwners {
 
         Err(ServiceError::new(ErrorCode::Unavailable, "no response").into())
     }
+
+    fn partitions(&self) -> Option<PartitionCount> {
+        self.partitions
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,4 +185,24 @@ async fn comparisons_do_not_pile_up_while_the_owners_are_silent() {
 
     assert!(owners.calls.load(Ordering::Relaxed) > 1, "the comparisons go on after a failure");
     assert_eq!(owners.waiting_max.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_round_takes_40_seconds_for_each_1024_partitions() {
+    let world = Fixture::new().await;
+    let (node, service) = world.nodes.iter().find(|(node, _)| !node.copies_held().is_empty()).unwrap();
+
+    for (partitions, round_seconds) in [(64, 40), (1024, 40), (4096, 160)] {
+        let owners = Arc::new(SilentOwners { partitions: PartitionCount::new(partitions), ..SilentOwners::default() });
+        let client = CacheClient::new(Arc::clone(&owners) as _, LIMITS);
+
+        // The only replica is compared at the end of the round.
+        let replicas = vec![node.copies_held()[0]];
+        tokio::spawn(Arc::clone(service).run_repair(client, move || replicas.clone()));
+        world.ring.advance(Duration::from_secs(round_seconds - 1)).await;
+        assert_eq!(owners.calls.load(Ordering::Relaxed), 0, "{partitions} partitions");
+
+        world.ring.advance(Duration::from_secs(2)).await;
+        assert_eq!(owners.calls.load(Ordering::Relaxed), 1, "{partitions} partitions");
+    }
 }

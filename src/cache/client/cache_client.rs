@@ -195,7 +195,7 @@ impl CacheClient {
         self.request_id.as_deref()
     }
 
-    pub(super) fn partition_count(&self) -> Option<PartitionCount> {
+    pub(in crate::cache) fn partition_count(&self) -> Option<PartitionCount> {
         self.caller.partitions()
     }
 

@@ -36,6 +36,8 @@ use crate::types::{
 
 /// Period in which all replicas are compared, one after another. Slow owners lengthen it.
 const ROUND_DURATION: Duration = Duration::from_secs(40);
+/// A round takes that period for each this many partitions of the ring, which bounds the load on its NATS servers.
+const PARTITIONS_PER_ROUND_DURATION: u16 = 1024;
 /// Pause while the node has no replicas.
 const IDLE_DELAY: Duration = Duration::from_secs(5);
 /// Time between the two sightings of a difference. One that lasts this long is assumed not to be replication lag,
@@ -104,7 +106,9 @@ impl RepairHandler<'_> {
                 continue;
             }
 
-            let spacing = ROUND_DURATION / u32::try_from(partitions.len()).unwrap_or(u32::MAX);
+            let periods =
+                client.partition_count().map_or(1, |count| count.get().div_ceil(PARTITIONS_PER_ROUND_DURATION));
+            let spacing = ROUND_DURATION * u32::from(periods) / u32::try_from(partitions.len()).unwrap_or(u32::MAX);
 
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
             let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| async move {

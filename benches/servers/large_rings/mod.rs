@@ -4,8 +4,9 @@
 //! nats-server, each as one `nats-ring` command.
 //!
 //! The ring is whole when the plan has all nodes, and the bucket shows every partition held by its planned owner with
-//! all replicas in sync. It then idles for `IDLE` seconds, and one node is killed. `BUSY` threads each occupy a core
-//! throughout. `LOGS` names an existing folder for the nodes' logs, and `NATS_RING_PROGRAM` another binary to measure.
+//! all replicas in sync. It then idles for `IDLE` seconds, and one node is killed. Finally the server is paused
+//! until every node has lost its connections, and another node is killed. `BUSY` threads each occupy a core throughout.
+//! `LOGS` names an existing folder for the nodes' logs, and `NATS_RING_PROGRAM` another binary to measure.
 
 mod observed;
 mod worker;
@@ -30,6 +31,8 @@ struct Size {
     partitions: u16,
     busy: usize,
     idle: Duration,
+    /// How long the server is paused.
+    outage: Duration,
 }
 
 fn number(name: &str, otherwise: usize) -> usize {
@@ -39,12 +42,13 @@ fn number(name: &str, otherwise: usize) -> usize {
 impl Size {
     fn asked() -> Self {
         let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
-        let (nodes, partitions, idle) = if short { (12, 256, 2) } else { (30, 1024, 30) };
+        let (nodes, partitions, idle, outage) = if short { (12, 256, 2, 1) } else { (30, 1024, 30, 15) };
         Self {
             nodes: number("NODES", nodes),
             partitions: number("PARTITIONS", partitions).try_into().expect("PARTITIONS"),
             busy: number("BUSY", 0),
             idle: Duration::from_secs(number("IDLE", idle) as u64),
+            outage: Duration::from_secs(outage),
         }
     }
 }
@@ -75,7 +79,7 @@ async fn messages(monitoring_port: u16) -> [u64; 2] {
 }
 
 async fn measure(size: Size) {
-    let Size { nodes, partitions, busy, idle } = size;
+    let Size { nodes, partitions, busy, idle, outage } = size;
     println!("{nodes} nodes, {partitions} partitions, {busy} busy threads; load of the machine before: {}", load());
 
     let monitoring_port = free_ports(1)[0];
@@ -132,9 +136,19 @@ async fn measure(size: Size) {
         println!("at rest: the server receives {received:.0} messages a second, and sends {sent:.0}");
     }
 
-    let last = workers.pop().unwrap();
-    let gone = last.name.clone();
-    drop(last);
+    kill_and_recover(workers.pop().unwrap(), &mut ring).await;
+
+    server.pause();
+    tokio::time::sleep(outage).await;
+    server.resume();
+    println!("the server was paused for {outage:?}");
+
+    kill_and_recover(workers.pop().unwrap(), &mut ring).await;
+}
+
+async fn kill_and_recover(worker: Worker, ring: &mut Observed) {
+    let gone = worker.name.clone();
+    drop(worker);
 
     let killed = Instant::now();
     let owned = ring.until(SETTLE_LIMIT, |ring| !ring.is_owner(&gone) && ring.is_owned()).await;

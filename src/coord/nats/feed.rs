@@ -24,11 +24,16 @@ use futures::stream::{BoxStream, FuturesUnordered, SelectAll};
 use tokio::time::Instant;
 
 use super::listing::{ExpectedKeys, FeedListing};
+use super::tail::Tail;
 use super::warnings::BucketWarnings;
 use super::{consumer_limit, leader};
 use crate::connect::Connection;
 use crate::coord::store::{Entry, Revision, WatchScope};
 
+pub(super) const CLAIMS_FILTER: &str = "own.*";
+/// Limits the creation of a feed's consumers. It is generous because each request has its own timeout. The listing may
+/// take longer as long as its messages keep arriving, because starting over would add to a busy server's load.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The server deletes a consumer that has had no subscriber for this long.
 const INACTIVE_THRESHOLD: Duration = Duration::from_secs(10);
 /// The repeats end when the first attempt times out.
@@ -59,6 +64,8 @@ pub(super) struct FeedSource {
     /// How many consumers are requested for one filter while none has appeared. A command has no time to start again,
     /// but the nodes of a large ring would add to an overload.
     pub(super) creation_attempts_max: usize,
+    /// Where the claims start. `None` lists them all.
+    pub(super) tail: Option<Tail>,
 }
 
 /// Why a feed could not be opened.
@@ -78,8 +85,11 @@ pub(super) struct OpenedFeed {
     pub(super) created: String,
     /// The stream's last revision just before the feed began.
     pub(super) head: Revision,
-    /// The last write of every key in scope, delete markers included.
+    /// The last write of every key in scope, delete markers included, except for the claims before `tail`.
     pub(super) listing: FeedListing,
+    pub(super) tail: Option<Tail>,
+    /// The number of claims in the bucket, or zero if they are not in scope.
+    pub(super) stored_claims: u64,
 }
 
 /// One write.
@@ -128,8 +138,8 @@ pub(super) fn filters(scope: &WatchScope) -> Vec<String> {
     let to_strings = |filters: &[&str]| filters.iter().map(|filter| (*filter).to_owned()).collect();
     match scope {
         // `*` matches `meta`, `config` and `plan`.
-        WatchScope::Ring => to_strings(&["own.*", "member.*", "*"]),
-        WatchScope::Routes => to_strings(&["own.*", "meta"]),
+        WatchScope::Ring => to_strings(&[CLAIMS_FILTER, "member.*", "*"]),
+        WatchScope::Routes => to_strings(&[CLAIMS_FILTER, "meta"]),
         WatchScope::Leases(nodes) if nodes.len() <= SINGLE_LEASES_MAX => {
             nodes.iter().map(|node| format!("lease.{node}")).collect()
         }
@@ -138,8 +148,18 @@ pub(super) fn filters(scope: &WatchScope) -> Vec<String> {
 }
 
 impl FeedSource {
-    /// Creates new consumers and reads the whole state. A consumer that is silent for `silence_max` counts as lost.
+    /// Creates new consumers and reads their listing. A consumer that is silent for `silence_max` counts as lost.
     pub(super) async fn open(&self, silence_max: Duration) -> Result<OpenedFeed, OpenError> {
+        let timed_out = |_| OpenError::Transient(format!("JetStream created no consumer within {CREATION_TIMEOUT:?}"));
+        let mut opened =
+            tokio::time::timeout(CREATION_TIMEOUT, self.create(silence_max)).await.map_err(timed_out)??;
+
+        opened.feed.read_listing(&mut opened.listing).await.map_err(OpenError::Transient)?;
+        Ok(opened)
+    }
+
+    /// Returns a feed whose listing is still empty.
+    async fn create(&self, silence_max: Duration) -> Result<OpenedFeed, OpenError> {
         if !self.connection.is_connected() {
             return Err(OpenError::Transient("not connected".to_owned()));
         }
@@ -172,17 +192,32 @@ impl FeedSource {
             hosting_server(info.cluster.as_ref()) == hosting_server(consumer.info.cluster.as_ref())
         };
 
+        let claims_index = self.filters.iter().position(|filter| filter == CLAIMS_FILTER);
+        let stored_claims = claims_index.map_or(0, |index| counts[index]);
+        let skipped_keys = |filter| self.tail_of(filter).map_or(0, |tail| tail.older_claims);
+
         let expected = self.filters.iter().zip(&consumers).zip(counts).map(|((filter, consumer), keys)| ExpectedKeys {
             filter: filter.clone(),
-            count: keys.max(consumer.info.num_pending),
+            count: keys.saturating_sub(skipped_keys(filter)).max(consumer.info.num_pending),
             leader_revision: is_on_leader(consumer).then_some(head),
         });
 
-        let mut listing = FeedListing::new(expected, head);
-        let mut feed = self.build_feed(consumers, silence_max);
-        feed.read_listing(&mut listing).await.map_err(OpenError::Transient)?;
+        let listing = FeedListing::new(expected, head);
+        let feed = self.build_feed(consumers, silence_max);
 
-        Ok(OpenedFeed { feed, idle_heartbeat: self.idle_heartbeat, created, head, listing })
+        Ok(OpenedFeed {
+            feed,
+            idle_heartbeat: self.idle_heartbeat,
+            created,
+            head,
+            listing,
+            tail: self.tail,
+            stored_claims,
+        })
+    }
+
+    fn tail_of(&self, filter: &str) -> Option<Tail> {
+        self.tail.filter(|_| filter == CLAIMS_FILTER)
     }
 
     /// Asks the stream how many keys match `filter`. A new consumer's `num_pending` is not enough: about once in a
@@ -224,9 +259,14 @@ impl FeedSource {
 
         // Subscribe first, so that the server sees the subscription before it delivers.
         let messages = client.subscribe(deliver_subject.clone()).await.map_err(|error| transient(error.to_string()))?;
+        let deliver_policy = match self.tail_of(filter) {
+            Some(tail) => DeliverPolicy::ByStartSequence { start_sequence: tail.start.0 },
+            None => DeliverPolicy::LastPerSubject,
+        };
+
         let config = push::Config {
             deliver_subject,
-            deliver_policy: DeliverPolicy::LastPerSubject,
+            deliver_policy,
             ack_policy: AckPolicy::None,
             filter_subject: format!("{}{filter}", self.prefix),
             idle_heartbeat: self.idle_heartbeat,

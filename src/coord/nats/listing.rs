@@ -112,7 +112,7 @@ impl FeedListing {
 }
 
 /// NATS subject matching, where `*` matches one token.
-fn matches(filter: &str, key: &str) -> bool {
+pub(super) fn matches(filter: &str, key: &str) -> bool {
     let mut filter_tokens = filter.split('.');
     let mut key_tokens = key.split('.');
     loop {

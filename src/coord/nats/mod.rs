@@ -6,6 +6,7 @@
 //! - `bucket` finds or creates the bucket, and `consumer_limit` lets it have enough consumers.
 //! - `feed` runs the ordered consumers of one scope, and `listing` collects their initial state.
 //! - `watch` keeps a watch alive across feeds, reconnects and server restarts, with backoff from `backoff`.
+//! - `tail` spares a large ring's new feeds most of their listing.
 //! - `leader` decides whether a stream's info is authoritative.
 //! - `warnings` warns of a full bucket or a server version that loses data.
 //! - `capturing_streams` finds other streams that capture the ring's requests.
@@ -20,6 +21,7 @@ mod feed;
 pub(crate) mod journal;
 mod leader;
 mod listing;
+mod tail;
 mod warnings;
 mod watch;
 
@@ -188,6 +190,7 @@ impl NatsStore {
             is_large_ring: Arc::clone(&self.is_large_ring),
             may_lift_limit: Arc::clone(&self.may_lift_limit),
             creation_attempts_max: if !self.for_node && self.connection.is_clustered() { usize::MAX } else { 1 },
+            tail: None,
         }
     }
 

@@ -5,7 +5,8 @@
 //! compared with the state seen so far, and a rollback or a recreated bucket ends the watch. Start at `run`.
 //!
 //! A *feed* is one set of JetStream consumers. It delivers the current state (its *listing*) and then every change. A
-//! *relist* is the periodic replacement of a working feed, which reads the whole state again.
+//! *relist* is the periodic replacement of a working feed, which reads the whole state again. Other new feeds may list
+//! only the newest claims (see `tail`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -18,14 +19,12 @@ use tokio::time::Instant;
 
 use super::backoff::WatchBackoff;
 use super::feed::{Delivery, FeedEvent, FeedSource, KvFeed, OpenError, OpenedFeed};
+use super::tail::Tail;
 use crate::coord::store::{Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
 use crate::types::{SharedSort, spawn_boxed};
 
 /// Capacity of the channel to the reader. The feed blocks when it is full.
 const ITEMS_MAX: usize = 256;
-/// Overall timeout for opening a feed. It is generous because each step has its own timeout, a busy server lists a
-/// large state slowly, and starting over would add to its load.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consecutive observations needed to confirm a rollback. A new leader or a lagging server may briefly appear rolled
 /// back.
 const ROLLBACK_CONFIRMATIONS: u32 = 4;
@@ -86,6 +85,8 @@ struct KvWatch {
     backoff: WatchBackoff,
     /// Consecutive opens that suggested a rollback or a deleted bucket.
     suspicions: u32,
+    /// Set from a tail that could not be confirmed until a feed is adopted.
+    needs_full_listing: bool,
     /// `None` from the loss of a feed until its replacement is adopted.
     feed: Option<KvFeed>,
 }
@@ -117,6 +118,7 @@ pub(super) async fn start(
         lag: LagTracker::default(),
         backoff,
         suspicions: 0,
+        needs_full_listing: false,
         feed: None,
     };
 
@@ -129,14 +131,7 @@ pub(super) async fn start(
 }
 
 async fn open(source: &FeedSource, silence_max: Duration) -> Result<OpenedFeed, OpenError> {
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, source.open(silence_max)).await;
-    if !matches!(opened, Ok(Ok(_))) {
-        source.connection.record_bucket_failure();
-    }
-
-    opened.unwrap_or_else(|_| {
-        Err(OpenError::Transient(format!("the initial records did not all arrive within {OPEN_TIMEOUT:?}")))
-    })
+    source.open(silence_max).await.inspect_err(|_| source.connection.record_bucket_failure())
 }
 
 fn describe(error: &OpenError) -> String {
@@ -155,10 +150,11 @@ impl KvWatch {
         let mut listing = LastListing::now();
 
         loop {
+            let silence_max = self.silence_max();
             if self.is_large_ring_watch()
                 && let Some(feed) = self.feed.as_mut()
             {
-                feed.tolerate_silence(self.backoff.silence_max() * LARGE_RING_SLOWDOWN);
+                feed.tolerate_silence(silence_max);
             }
 
             // The state can grow a hundredfold while a ring starts, when relists by all nodes would overload the server.
@@ -184,6 +180,8 @@ impl KvWatch {
                         Ok(OpenOutcome::Adopted(new)) => self.feed = Some(*new),
                         Ok(OpenOutcome::RetryAfter(pause)) => opening = Some(self.open(pause)),
                     }
+
+                    // A tail counts too, or every relist that became due during an outage would start at its end.
                     listing = LastListing::now();
                 }
                 changed = connected.changed() => {
@@ -193,8 +191,7 @@ impl KvWatch {
                     }
                 }
                 () = tokio::time::sleep_until(relist_at), if opening.is_none() => {
-                    let slowdown = if self.is_large_ring_watch() { LARGE_RING_SLOWDOWN } else { 1 };
-                    opening = Some(self.open_with(Duration::ZERO, slowdown));
+                    opening = Some(self.open_with(Duration::ZERO, self.heartbeat_slowdown(), None));
                 }
             }
         }
@@ -210,6 +207,15 @@ impl KvWatch {
 
     fn is_large_ring_watch(&self) -> bool {
         self.source.scope == WatchScope::Ring && self.source.is_large_ring.load(Ordering::Relaxed)
+    }
+
+    fn heartbeat_slowdown(&self) -> u32 {
+        if self.is_large_ring_watch() { LARGE_RING_SLOWDOWN } else { 1 }
+    }
+
+    /// How long a consumer may be silent, also during its listing.
+    fn silence_max(&self) -> Duration {
+        self.backoff.silence_max() * self.heartbeat_slowdown()
     }
 
     fn creation_attempts_max(&self) -> usize {
@@ -247,18 +253,20 @@ impl KvWatch {
     }
 
     fn open(&mut self, pause: Duration) -> PendingOpen {
-        self.open_with(pause, 1)
+        let tail = if self.needs_full_listing { None } else { Tail::of(&self.seen) };
+        self.open_with(pause, 1, tail)
     }
 
-    /// Opens a feed after `pause`, with its heartbeat interval and timeout multiplied by `slowdown`.
-    fn open_with(&mut self, pause: Duration, slowdown: u32) -> PendingOpen {
+    /// Opens a feed after `pause`, with its heartbeat interval multiplied by `slowdown`.
+    fn open_with(&mut self, pause: Duration, slowdown: u32, tail: Option<Tail>) -> PendingOpen {
         self.position_at_open = self.position.get();
         let source = FeedSource {
             idle_heartbeat: self.source.idle_heartbeat * slowdown,
             creation_attempts_max: self.creation_attempts_max(),
+            tail,
             ..self.source.clone()
         };
-        let silence_max = self.backoff.silence_max() * slowdown;
+        let silence_max = self.silence_max();
 
         async move {
             tokio::time::sleep(pause).await;
@@ -270,6 +278,10 @@ impl KvWatch {
     /// Adopts the new feed, schedules a retry, or ends the watch.
     async fn finish_open(&mut self, opened: Result<OpenedFeed, OpenError>) -> Result<OpenOutcome, WatchEnded> {
         let reset = match opened {
+            Ok(opened) if !self.is_tail_confirmed(&opened) => {
+                self.needs_full_listing = true;
+                return Ok(OpenOutcome::RetryAfter(Duration::ZERO));
+            }
             Ok(opened) if self.creation_time_changed(&opened) && !self.seen.contains_key(META) => {
                 // Without `meta`, this watch cannot tell whether the bucket is new, so it ends with a gap. The caller
                 // checks the bucket's identity before it opens the next watch.
@@ -300,6 +312,10 @@ impl KvWatch {
 
         self.send(WatchItem::Reset(reset)).await?;
         Err(WatchEnded)
+    }
+
+    fn is_tail_confirmed(&self, opened: &OpenedFeed) -> bool {
+        opened.tail.is_none_or(|tail| tail.is_confirmed(&self.seen, &opened.listing, opened.stored_claims))
     }
 
     /// Returns a reason if the new feed shows that the store was recreated or rolled back.
@@ -357,11 +373,15 @@ impl KvWatch {
         self.created = opened.created;
         self.idle_heartbeat = opened.idle_heartbeat;
         self.position.saw(opened.head);
+        self.needs_full_listing = false;
 
         let listing = &opened.listing;
+        let is_skipped = |seen: &Delivery| opened.tail.is_some_and(|tail| tail.skips(seen));
 
         // A known key that the new feed lacks was removed, unless it is newer than the feed has reached.
-        self.seen.retain(|key, seen| listing.get(key).is_some() || seen.entry.revision > listing.complete_up_to(key));
+        self.seen.retain(|key, seen| {
+            is_skipped(seen) || listing.get(key).is_some() || seen.entry.revision > listing.complete_up_to(key)
+        });
         opened.listing.into_deliveries().for_each(|listed| self.record(listed));
         self.count_members();
 

@@ -5,7 +5,7 @@
 # See docs/guides/containers.md for how to run it.
 
 # The compiler and the C library that the tests use.
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN make build-release

@@ -30,6 +30,9 @@ without() {
 # Copies a manifest, leaving only the tables whose names match the regular expression $1.
 tables() { awk -v wanted="^[[]($1)[]]$" '/^\[/ { keep = $0 ~ wanted } keep && !/^default-run/'; }
 
+# Lets a manifest use the locked versions of SQLite and jemalloc, so that their C code is not compiled a second time.
+with_any_c_libraries() { sed -E '/^(rusqlite|tikv-jemalloc[a-z-]*) = /s/version = "[^"]*"/version = "*"/'; }
+
 [ "$(git rev-parse --show-prefix 2>/dev/null || echo none)" = "" ] ||
     without "this folder is no clone of the repository, so there is no earlier commit (a source archive?)"
 
@@ -76,12 +79,11 @@ for commit in "${missing[@]}"; do
     git archive --format=tar "$commit" | tar -x -m -C "$source/crates/$name"
     # The members of a workspace need different names. The program is named after its package.
     git show "$commit:Cargo.toml" | tables 'package|lib|features|dependencies' |
-        sed "s/^name = \"nats-ring\"$/name = \"$name\"/" >"$source/crates/$name/Cargo.toml"
+        sed "s/^name = \"nats-ring\"$/name = \"$name\"/" | with_any_c_libraries >"$source/crates/$name/Cargo.toml"
 done
 (
     cd "$source"
-    # The programs go to a folder of their own, and dependencies to the folder that the tests use. Cargo before 1.91 ignores
-    # the second variable, and compiles the dependencies again.
+    # The programs go to a folder of their own, and dependencies to the folder that the tests use.
     CARGO_TARGET_DIR=$into/target CARGO_BUILD_BUILD_DIR=$target CARGO_INCREMENTAL=0 \
         cargo build --profile "$profile" --workspace --bins --example empty
 )

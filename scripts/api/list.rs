@@ -5,7 +5,11 @@ use std::error::Error;
 use std::process::ExitCode;
 
 use public_api::PublicItem;
-use rustdoc_types::{Crate, FORMAT_VERSION, Id, Impl, ItemEnum, StructKind};
+use rustdoc_types::{Crate, Id, Impl, ItemEnum, StructKind};
+
+/// The format of Rust 1.100. public-api is written for format 59, which differs only in the stability attributes of the
+/// standard library.
+const FORMAT_VERSION: u32 = 61;
 
 fn main() -> ExitCode {
     let Err(error) = print_api() else { return ExitCode::SUCCESS };
@@ -45,7 +49,7 @@ fn check_format(json: &str) -> Result<(), String> {
 
     Err(format!(
         "this toolchain writes rustdoc JSON format {found}, but the tool reads format {FORMAT_VERSION}. \
-         Use Rust 1.95 (RUSTUP_TOOLCHAIN=1.95.0), or update the versions in scripts/api/Cargo.toml."
+         Use Rust 1.100, or update the versions in scripts/api/Cargo.toml."
     ))
 }
 

@@ -113,7 +113,7 @@ impl Authorities {
     /// The trusted certificates that have the name of this one's issuer.
     fn issuers_of(&self, certificate: &Certificate) -> impl Iterator<Item = Certificate> {
         let trusted = self.certificates.iter().filter_map(|trusted| decode(trusted).ok());
-        trusted.filter(|trusted| trusted.tbs_certificate.subject == certificate.tbs_certificate.issuer)
+        trusted.filter(|trusted| trusted.tbs_certificate().subject() == certificate.tbs_certificate().issuer())
     }
 
     /// Whether an issuer in this chain may restrict the names for which it vouches.
@@ -162,7 +162,7 @@ pub(crate) fn read_identity(chain: &Path, key: &Path, provider: &CryptoProvider)
     };
 
     let key = provider.key_provider.load_private_key(key).map_err(describe)?;
-    let certified = first.tbs_certificate.subject_public_key_info.to_der().unwrap_or_default();
+    let certified = first.tbs_certificate().subject_public_key_info().to_der().unwrap_or_default();
     if key.public_key().is_some_and(|public_key| *public_key != *certified) {
         return Err(describe(InconsistentKeys::KeyMismatch.into()));
     }
@@ -177,7 +177,7 @@ pub(crate) fn has_signed(
     signature: &[u8],
     algorithms: impl IntoIterator<Item = &'static dyn SignatureVerificationAlgorithm>,
 ) -> bool {
-    let key_info = &signer.tbs_certificate.subject_public_key_info;
+    let key_info = signer.tbs_certificate().subject_public_key_info();
     let Some(key) = key_info.subject_public_key.as_bytes() else { return false };
 
     let key_type = encode_algorithm(&key_info.algorithm);
@@ -188,10 +188,10 @@ pub(crate) fn has_signed(
 }
 
 fn is_signed_by(certificate: &Certificate, issuer: &Certificate, algorithms: Algorithms<'_>) -> bool {
-    let Ok(message) = certificate.tbs_certificate.to_der() else { return false };
-    let Some(signature) = certificate.signature.as_bytes() else { return false };
+    let Ok(message) = certificate.tbs_certificate().to_der() else { return false };
+    let Some(signature) = certificate.signature().as_bytes() else { return false };
 
-    let declared = encode_algorithm(&certificate.tbs_certificate.signature);
+    let declared = encode_algorithm(certificate.tbs_certificate().signature());
     let algorithms = algorithms.iter().filter(|algorithm| Some(&*algorithm.signature_alg_id()) == declared.as_deref());
 
     has_signed(issuer, &message, signature, algorithms.copied())
@@ -208,7 +208,7 @@ fn encode_algorithm(algorithm: &AlgorithmIdentifierOwned) -> Option<Vec<u8>> {
 }
 
 fn check_validity(certificate: &Certificate, time: UnixTime) -> Result<(), CertificateError> {
-    let validity = &certificate.tbs_certificate.validity;
+    let validity = certificate.tbs_certificate().validity();
     let not_before = UnixTime::since_unix_epoch(validity.not_before.to_unix_duration());
     let not_after = UnixTime::since_unix_epoch(validity.not_after.to_unix_duration());
 
@@ -224,7 +224,7 @@ fn check_validity(certificate: &Certificate, time: UnixTime) -> Result<(), Certi
 }
 
 fn check_purpose(certificate: &Certificate) -> Result<(), CertificateError> {
-    match certificate.tbs_certificate.get::<ExtendedKeyUsage>() {
+    match certificate.tbs_certificate().get_extension::<ExtendedKeyUsage>() {
         Ok(None) => Ok(()),
         Ok(Some((_, ExtendedKeyUsage(purposes)))) if purposes.contains(&ID_KP_SERVER_AUTH) => Ok(()),
         _ => Err(CertificateError::InvalidPurpose),
@@ -232,7 +232,7 @@ fn check_purpose(certificate: &Certificate) -> Result<(), CertificateError> {
 }
 
 fn check_key_usage(certificate: &Certificate, usage: KeyUsages) -> Result<(), CertificateError> {
-    match certificate.tbs_certificate.get::<KeyUsage>() {
+    match certificate.tbs_certificate().get_extension::<KeyUsage>() {
         Ok(None) => Ok(()),
         Ok(Some((_, KeyUsage(usages)))) if usages.contains(usage) => Ok(()),
         _ => Err(CertificateError::InvalidPurpose),
@@ -249,13 +249,13 @@ fn may_issue(issuer: &Certificate, now: UnixTime) -> bool {
 
 /// Version 1 has no extensions, so a certificate with any does not count.
 fn is_version_1(certificate: &Certificate) -> bool {
-    certificate.tbs_certificate.version == Version::V1 && certificate.tbs_certificate.extensions.is_none()
+    certificate.tbs_certificate().version() == Version::V1 && certificate.tbs_certificate().extensions().is_none()
 }
 
 fn is_ca(certificate: &Certificate) -> bool {
-    matches!(certificate.tbs_certificate.get::<BasicConstraints>(), Ok(Some((_, constraints))) if constraints.ca)
+    matches!(certificate.tbs_certificate().get_extension::<BasicConstraints>(), Ok(Some((_, constraints))) if constraints.ca)
 }
 
 fn has_extension(certificate: &Certificate, id: ObjectIdentifier) -> bool {
-    certificate.tbs_certificate.extensions.iter().flatten().any(|extension| extension.extn_id == id)
+    certificate.tbs_certificate().extensions().into_iter().flatten().any(|extension| extension.extn_id == id)
 }

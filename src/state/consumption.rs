@@ -94,7 +94,7 @@ impl GroupHandler for StateConsumer {
 
         let _offered = OfferedMessage { store: &self.store, grant, ticket };
 
-        let call = ring.call(&message.key, InternalOperation::Message.name(), postcard::to_stdvec(&ticket)?);
+        let call = ring.call(&message.key, InternalOperation::Message.name(), postcard::to_vec(&ticket)?);
         let result = call.timeout(self.timeout).await;
 
         let mut held = self.store.slot(grant.partition).lock();

@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn deserialising_enforces_the_limits_and_normalises() {
         let read = |digits: i128, fraction: u8| {
-            postcard::from_bytes::<Decimal>(&postcard::to_allocvec(&(digits, fraction)).unwrap()).ok()
+            postcard::from_bytes::<Decimal>(&postcard::to_vec(&(digits, fraction)).unwrap()).ok()
         };
 
         assert_eq!([read(150, 2), read(1, 200), read(i128::MAX, 0)], [Some(decimal("1.5")), None, None]);

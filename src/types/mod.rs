@@ -5,6 +5,7 @@
 
 mod admission;
 mod attempts;
+mod binary;
 mod capability;
 mod compact;
 mod compat;
@@ -32,6 +33,7 @@ mod version;
 
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 pub(crate) use attempts::AttemptRecord;
+pub(crate) use binary::{BinaryError, append_binary};
 pub use capability::Capability;
 pub(crate) use capability::{JOBS, SENDS};
 pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};

@@ -12,8 +12,8 @@ use nkeys::KeyPair;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, SigningKey};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use x509_cert::der::asn1::BitString;
-use x509_cert::der::{Decode, Encode};
+use x509_cert::der::asn1::{Any, BitString};
+use x509_cert::der::{Decode, Encode, Tagged};
 
 /// A private certificate authority. Its files are deleted on drop.
 pub struct Authority {
@@ -73,12 +73,16 @@ impl Authority {
         let identity = self.issue_with(common_name, &named(common_name, &[]));
         let pem = std::fs::read_to_string(&identity.certificate).unwrap();
         let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
-        let mut certificate = x509_cert::Certificate::from_der(&STANDARD.decode(base64).unwrap()).unwrap();
+        let parts = Vec::<Any>::from_der(&STANDARD.decode(base64).unwrap()).unwrap();
+        let [content, algorithm, _] = parts.try_into().unwrap();
 
-        certificate.tbs_certificate.version = x509_cert::Version::V1;
-        certificate.tbs_certificate.extensions = None;
-        let signature = self.issuer.key().sign(&certificate.tbs_certificate.to_der().unwrap()).unwrap();
-        certificate.signature = BitString::from_bytes(&signature).unwrap();
+        // The version and the extensions are the fields with context-specific tags.
+        let mut fields: Vec<Any> = content.decode_as().unwrap();
+        fields.retain(|field| !field.tag().is_context_specific());
+
+        let signature = self.issuer.key().sign(&fields.to_der().unwrap()).unwrap();
+        let signature = BitString::from_bytes(&signature).unwrap();
+        let certificate = vec![Any::encode_from(&fields).unwrap(), algorithm, Any::encode_from(&signature).unwrap()];
 
         let lines: Vec<String> = certificate.to_der().unwrap().chunks(48).map(|line| STANDARD.encode(line)).collect();
         let pem = format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"));

@@ -23,7 +23,7 @@ struct Flaky {
 }
 
 fn fail_while(failures: &AtomicU32) -> Result<(), BoxError> {
-    match failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
+    match failures.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
         Ok(_) => Err("fails as told".into()),
         Err(_) => Ok(()),
     }

@@ -12,7 +12,6 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
@@ -36,7 +35,11 @@ fn certificate(folder: &Path) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
 
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    // The node's own provider. It is deprecated for its lack of post-quantum algorithms.
+    #[allow(deprecated)]
+    let provider = tokio_rustls::rustls::crypto::ring::default_provider();
+
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider));
     let config = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     TlsConnector::from(Arc::new(config.with_no_client_auth()))
 }

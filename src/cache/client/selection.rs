@@ -96,7 +96,7 @@ struct Cursor {
 impl Cursor {
     fn encode(&self) -> String {
         // Serialising integers into memory cannot fail.
-        BASE64.encode(postcard::to_allocvec(self).unwrap_or_default())
+        BASE64.encode(postcard::to_vec(self).unwrap_or_default())
     }
 
     fn decode(text: &str) -> Result<Self, ServiceError> {

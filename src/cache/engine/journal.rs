@@ -28,7 +28,7 @@ impl CacheJournal {
         let advance_if_due = |due_ns| (now.as_nanos() >= due_ns).then(|| (now + SAMPLE_EVERY).as_nanos());
 
         if self.next_sample_ns[usize::from(is_hit)]
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due)
             .is_ok()
         {
             let fields = json!({ "key": String::from_utf8_lossy(key), "partition": partition });

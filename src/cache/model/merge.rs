@@ -85,7 +85,7 @@ pub(in crate::cache) fn concat_json(first: &[u8], second: &[u8]) -> Option<Vec<u
             .then(|| text[1..text.len() - 1].to_vec())
     };
 
-    for (delimiters, separator) in [([b'"', b'"'], &b""[..]), ([b'[', b']'], b",")] {
+    for (delimiters, separator) in [(*b"\"\"", &b""[..]), (*b"[]", b",")] {
         if let (Some(first), Some(second)) = (contents(first, delimiters), contents(second, delimiters)) {
             let is_empty = |part: &[u8]| part.trim_ascii().is_empty();
             let separator = if is_empty(&first) || is_empty(&second) { b"" } else { separator };

@@ -85,7 +85,7 @@ mod tests {
     fn numbers_of_every_length_have_the_bytes_that_postcard_gives_them() {
         let patterns = [u128::MAX, 1 << 127, 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c834, 0];
         for number in (0..128).flat_map(|shift| patterns.map(|pattern| pattern >> shift)) {
-            let expected = postcard::to_stdvec(&number).unwrap();
+            let expected = postcard::to_vec(&number).unwrap();
             let mut out = [0; 32];
             let written = out.len() - put(&mut out, number).len();
             assert_eq!(out[..written], expected);

@@ -9,7 +9,7 @@ use super::command::{CacheResponse, Command};
 use crate::cache::model::limits::bad_request;
 use crate::rpc::UNKNOWN_COMMAND;
 use crate::service::ServiceError;
-use crate::types::{Consistency, ErrorCode};
+use crate::types::{BinaryError, Consistency, ErrorCode, append_binary};
 
 /// The format of responses, and of requests without a consistency level. Readers reject unknown formats.
 const FORMAT: u8 = 1;
@@ -120,36 +120,8 @@ fn append<T: Serialize>(out: &mut Vec<u8>, prefix: &[u8], message: &T, size_hint
     // `size_hint` is the length of the message's value. The extra bytes are for its other fields.
     out.reserve_exact(size_hint + 64);
     out.extend_from_slice(prefix);
-    postcard::serialize_with_flavor(message, Appender(out))
+    append_binary(out, message)
         .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("cannot encode a cache message: {e}")))
-}
-
-/// Makes postcard append to a vector.
-struct Appender<'a>(&'a mut Vec<u8>);
-
-impl postcard::ser_flavors::Flavor for Appender<'_> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        match bytes {
-            // Most numbers take one byte, which is not worth a call of `memcpy`.
-            [byte] => self.0.push(*byte),
-            _ => self.0.extend_from_slice(bytes),
-        }
-
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
 }
 
 /// Decodes a [`Command`] or a response, borrowing from `payload`.
@@ -165,6 +137,7 @@ pub(in crate::cache) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Res
 
 fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ServiceError> {
     let (message, trailing) = postcard::take_from_bytes(body)
+        .map_err(BinaryError::from)
         .map_err(|e| bad_request(format!("cache message of format {FORMAT}: {UNKNOWN_COMMAND} or malformed: {e}")))?;
     if !trailing.is_empty() {
         return Err(bad_request(format!(

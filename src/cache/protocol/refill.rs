@@ -63,12 +63,12 @@ mod tests {
         ];
 
         for (command, bytes) in commands {
-            assert_eq!(postcard::to_stdvec(&command).unwrap(), bytes);
+            assert_eq!(postcard::to_vec(&command).unwrap(), bytes);
             assert_eq!(postcard::from_bytes(bytes), Ok(command));
         }
 
         for (reply, bytes) in replies {
-            assert_eq!(postcard::to_stdvec(&reply).unwrap(), bytes);
+            assert_eq!(postcard::to_vec(&reply).unwrap(), bytes);
             assert_eq!(postcard::from_bytes(bytes), Ok(reply));
         }
     }

@@ -39,10 +39,9 @@ impl EntrySummary {
     /// A hash of the summary. A group's digest is the wrapping sum of these.
     pub(in crate::cache) fn digest(&self) -> u64 {
         let numbers = [self.key, self.version.epoch.get(), self.version.sequence, u64::from(self.checksum)];
-        let mut bytes = [0; 32];
-        bytes.chunks_exact_mut(8).zip(numbers).for_each(|(slot, number)| slot.copy_from_slice(&number.to_le_bytes()));
+        let bytes = numbers.map(u64::to_le_bytes);
 
-        xxh3_64(&bytes)
+        xxh3_64(bytes.as_flattened())
     }
 }
 

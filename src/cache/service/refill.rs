@@ -18,7 +18,7 @@ use crate::cache::storage::partition::{Partition, PartitionData, live_version};
 use crate::cache::storage::snapshot::{self, SnapshotWriter};
 use crate::service::{AppliedRefill, BoxError, Refill, RefillPosition, RefillStep};
 use crate::types::guard::{self, Guard};
-use crate::types::{Clock, PartitionId};
+use crate::types::{BinaryError, Clock, PartitionId};
 
 /// How long a target expects the partition after a message of its refill. This covers `on_release` and the claim.
 const RESERVATION_TIME: Duration = Duration::from_secs(60);
@@ -129,7 +129,7 @@ impl Refill for RefillSender {
             return send(&RefillCommand::Reserve { bytes, is_forced });
         };
 
-        match postcard::from_bytes(response)? {
+        match postcard::from_bytes(response).map_err(BinaryError::from)? {
             RefillReply::NoRoom => {
                 let mut data = self.partition.write();
                 data.last_decline = Some((self.clock.now(), data.map.evictions()));
@@ -150,7 +150,7 @@ impl Refill for RefillSender {
 }
 
 fn send(command: &RefillCommand<'_>) -> Result<RefillStep, BoxError> {
-    Ok(RefillStep::Send(postcard::to_stdvec(command)?.into()))
+    Ok(RefillStep::Send(postcard::to_vec(command)?.into()))
 }
 
 /// Applies a message of the owner to the local replica.
@@ -161,7 +161,7 @@ pub(super) fn apply(
     message: &Bytes,
     age: Duration,
 ) -> Result<AppliedRefill, BoxError> {
-    let command: RefillCommand<'_> = postcard::from_bytes(message)?;
+    let command: RefillCommand<'_> = postcard::from_bytes(message).map_err(BinaryError::from)?;
     let partition = store.replica(id);
     let needs_checkpoint = matches!(command, RefillCommand::Finish { .. });
 
@@ -179,7 +179,7 @@ pub(super) fn apply(
         }
     };
 
-    Ok(AppliedRefill { response: postcard::to_stdvec(&reply)?.into(), needs_checkpoint })
+    Ok(AppliedRefill { response: postcard::to_vec(&reply)?.into(), needs_checkpoint })
 }
 
 fn reserve(store: &CacheStore, partition: &Arc<Partition>, bytes: u64, is_forced: bool) -> RefillReply {

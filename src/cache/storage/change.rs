@@ -30,7 +30,7 @@ use super::outbox::PendingWrite;
 use crate::cache::model::encoding::{as_bytes, put};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::{content_type, varint};
-use crate::types::{Epoch, RequestId, Version};
+use crate::types::{BinaryError, Epoch, RequestId, Version, append_binary};
 
 const FORMAT: u8 = 1;
 /// Postcard's number for `Effect::Set`.
@@ -152,11 +152,13 @@ impl<'a> Effect<'a> {
     #[inline(never)]
     fn encode_other(&self, tail: &[u8]) -> Bytes {
         // Serialising bytes and numbers to memory cannot fail. If it did, the reader would reject the empty change.
-        let effect_len = postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default()).unwrap_or(0);
+        let effect_len = postcard::serialized_size(self).unwrap_or(0);
         let mut out = Vec::with_capacity(1 + effect_len + tail.len());
         out.push(FORMAT);
 
-        let Ok(mut out) = postcard::to_io(self, out) else { return Bytes::new() };
+        if append_binary(&mut out, self).is_err() {
+            return Bytes::new();
+        }
 
         out.extend_from_slice(tail);
         out.into()
@@ -175,8 +177,12 @@ impl<'a> Effect<'a> {
             _ => SUPERSEDED_MARKER,
         };
 
-        let out = [&effect.encode(None, Some(legacy_prefix_len))[..], REQUEUE_TAG].concat();
-        postcard::to_extend(&(prefix.len(), since, version), out).unwrap_or_default().into()
+        let mut out = [&effect.encode(None, Some(legacy_prefix_len))[..], REQUEUE_TAG].concat();
+        if append_binary(&mut out, &(prefix.len(), since, version)).is_err() {
+            return Bytes::new();
+        }
+
+        out.into()
     }
 
     /// Rebuilds a requeue from the effect that it was encoded as, and the values that follow `REQUEUE_TAG`.
@@ -226,7 +232,7 @@ impl<'a> Effect<'a> {
             return Err(ChangeDecodeError(format!("unsupported format {format}; supported: {FORMAT}")));
         }
 
-        let decode_error = |error: postcard::Error| ChangeDecodeError(error.to_string());
+        let decode_error = |error| ChangeDecodeError(BinaryError::from(error).to_string());
         let malformed_record = || ChangeDecodeError("malformed deduplication record".to_owned());
         let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(decode_error)?;
 
@@ -341,7 +347,7 @@ mod tests {
             for ttl_ns in [None, Some(0), Some(128), Some(u64::MAX)] {
                 let effect =
                     Effect::Set { key: b"k", value: &vec![7; value_len], content_type: b"a/b", ttl_ns, age_ns: 0 };
-                let expected = postcard::to_extend(&(&effect, None::<ExecutedWrite>), vec![FORMAT]).unwrap();
+                let expected = postcard::to_vec(&(FORMAT, &effect, None::<ExecutedWrite>)).unwrap();
                 assert_eq!(effect.encode(None, None), expected);
             }
         }
@@ -354,11 +360,11 @@ mod tests {
         let record = |outcome| Some(ExecutedWrite { id, fingerprint: max, outcome });
         let set = Effect::Set { key: b"k", value: b"1", content_type: b"", ttl_ns: Some(max), age_ns: max };
         let increment = record(DedupOutcome::Incremented(i64::MIN));
-        let expected = postcard::to_stdvec(&(FORMAT, &set, increment, max, u16::MAX)).unwrap();
+        let expected = postcard::to_vec(&(FORMAT, &set, increment, max, u16::MAX)).unwrap();
         assert_eq!(set.encode(increment, Some(u16::MAX)), expected);
 
         let no_op = record(DedupOutcome::Nothing { entry: Some(Version { epoch: Epoch::new(max), sequence: max }) });
-        let expected = postcard::to_stdvec(&(FORMAT, Effect::NOTHING, None::<ExecutedWrite>, no_op, u16::MAX)).unwrap();
+        let expected = postcard::to_vec(&(FORMAT, Effect::NOTHING, None::<ExecutedWrite>, no_op, u16::MAX)).unwrap();
         assert_eq!(Effect::NOTHING.encode(no_op, Some(u16::MAX)), expected);
 
         let body = Effect::NOTHING.encode(no_op, None);
@@ -390,7 +396,7 @@ mod tests {
 
                 // The previous release ignores everything after the effect, and writes only the effect.
                 assert_eq!(postcard::from_bytes::<Effect<'_>>(&body[1..]).unwrap(), effect);
-                let legacy = postcard::to_extend(&effect, vec![FORMAT]).unwrap();
+                let legacy = postcard::to_vec(&(FORMAT, &effect)).unwrap();
                 assert_eq!(Effect::decode(&legacy).unwrap(), (effect.clone(), Err(DedupUnsupported), None));
             }
         }

@@ -601,7 +601,7 @@ impl Outbox {
             })
         });
 
-        writes.filter_map(|write| postcard::to_stdvec(&write).ok()).collect()
+        writes.filter_map(|write| postcard::to_vec(&write).ok()).collect()
     }
 
     /// Adds a pending write received in a full sync, or moves a requeued one.

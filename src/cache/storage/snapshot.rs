@@ -33,7 +33,7 @@ use crate::cache::model::content_type;
 use crate::cache::model::encoding::{as_bytes, nanos};
 use crate::cache::model::hashing::KeyDigest;
 use crate::cache::model::item::{Item, NEVER, WrittenAt};
-use crate::types::{Clock, Time, Version};
+use crate::types::{BinaryError, Clock, Time, Version, append_binary};
 
 const FORMAT: u8 = 1;
 // The second byte of a chunk, its tag, gives its kind.
@@ -447,9 +447,13 @@ fn start_chunk(tag: u8, header: &impl Serialize) -> Vec<u8> {
     append(vec![FORMAT, tag], header)
 }
 
-fn append(out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+fn append(mut out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     // Writing integers and bytes to memory cannot fail. If it did, the reader would report a damaged chunk.
-    postcard::to_io(value, out).unwrap_or_default()
+    if append_binary(&mut out, value).is_err() {
+        out.clear();
+    }
+
+    out
 }
 
 /// A snapshot verified to be complete and intact.
@@ -512,19 +516,21 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, Snap
     let body = chunk_body(chunk, TRAILER, position)?;
     let split = body.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| damaged("the chunk is too short".to_owned()))?;
     let (body, checksum) = body.split_at(split);
-    let (trailer, rest) = postcard::take_from_bytes(body).map_err(|error| damaged(error.to_string()))?;
+    let (trailer, rest) =
+        postcard::take_from_bytes(body).map_err(|error| damaged(BinaryError::from(error).to_string()))?;
 
     if rest.is_empty() {
         return Ok(TrailerChunk { trailer, records: None, checksum });
     }
 
     let (mut records, rest): (WireDedupRecords, _) =
-        postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+        postcard::take_from_bytes(rest).map_err(|error| damaged(BinaryError::from(error).to_string()))?;
 
     let mut rest = rest;
     for list in [&mut records.no_ops, &mut records.rejected] {
         if !rest.is_empty() {
-            (*list, rest) = postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+            (*list, rest) =
+                postcard::take_from_bytes(rest).map_err(|error| damaged(BinaryError::from(error).to_string()))?;
         }
     }
 
@@ -556,7 +562,7 @@ pub(in crate::cache) fn each_pending(
     let mut rest = rest;
     while !rest.is_empty() {
         let (write, tail) = postcard::take_from_bytes(rest)
-            .map_err(|error| SnapshotError::Damaged { position: 0, what: error.to_string() })?;
+            .map_err(|error| SnapshotError::Damaged { position: 0, what: BinaryError::from(error).to_string() })?;
         visit(write);
         rest = tail;
     }
@@ -603,7 +609,7 @@ impl VerifiedSnapshot<'_> {
 fn chunk_header(chunk: &Bytes, position: usize) -> Result<(SnapshotChunkHeader, &[u8]), SnapshotError> {
     let body = chunk_body(chunk, ENTRIES, position)?;
     let (header, rest): (SnapshotChunkHeader, _) = postcard::take_from_bytes(body)
-        .map_err(|error| SnapshotError::Damaged { position, what: error.to_string() })?;
+        .map_err(|error| SnapshotError::Damaged { position, what: BinaryError::from(error).to_string() })?;
     if header.number as usize != position {
         return Err(SnapshotError::Missing { expected: position });
     }
@@ -626,7 +632,7 @@ fn decode_entries(
 
     while !rest.is_empty() {
         let (entry, tail): (SnapshotEntry<'_>, _) =
-            postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+            postcard::take_from_bytes(rest).map_err(|error| damaged(BinaryError::from(error).to_string()))?;
         rest = tail;
         count += 1;
 
@@ -670,6 +676,6 @@ pub(in crate::cache) fn each_entry_with_uses(
 
     let body = chunk_body(chunk, ENTRIES, 0)?;
     let (header, rest): (SnapshotChunkHeader, _) = postcard::take_from_bytes(body)
-        .map_err(|error| SnapshotError::Damaged { position: 0, what: error.to_string() })?;
+        .map_err(|error| SnapshotError::Damaged { position: 0, what: BinaryError::from(error).to_string() })?;
     decode_entries(rest, header.number as usize, now, nanos(age), visit).map(drop)
 }

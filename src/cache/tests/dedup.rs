@@ -360,7 +360,7 @@ async fn data_from_an_earlier_release_leaves_earlier_requests_unknown() {
 
 /// Encodes a change as a release without request IDs does.
 fn encode_without_id(effect: &Effect<'_>) -> Bytes {
-    postcard::to_extend(effect, vec![1]).unwrap().into()
+    postcard::to_vec(&(1_u8, effect)).unwrap().into()
 }
 
 #[tokio::test]

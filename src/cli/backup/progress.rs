@@ -26,7 +26,7 @@ pub(super) async fn with_progress<T>(
 
 async fn redraw(describe: impl Fn() -> String) -> Infallible {
     if !io::stderr().is_terminal() {
-        return std::future::pending().await;
+        std::future::pending().await
     }
 
     let mut output = Output::new(Box::new(io::stderr()), OutputMode { redraw: true, ..OutputMode::default() });

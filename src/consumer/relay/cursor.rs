@@ -7,7 +7,7 @@ use super::wire::{MessagePiece, PartitionFetch, PieceStart, decode_message};
 use crate::consumer::checkpoint::lane_of;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::scheduler::Scheduler;
-use crate::types::PartitionId;
+use crate::types::{BinaryError, PartitionId};
 
 pub(super) struct FetchCursor {
     partition: PartitionId,
@@ -78,7 +78,7 @@ impl FetchCursor {
         pieces: Vec<MessagePiece>,
         through: u64,
         newest_nanos: u64,
-    ) -> Result<(), postcard::Error> {
+    ) -> Result<(), BinaryError> {
         // Until the relay has read this far, the earlier time is needed to recognise a reused sequence.
         if through >= scheduler.through() {
             self.newest_nanos = self.newest_nanos.max(newest_nanos);

@@ -17,7 +17,7 @@ use super::wire::{FetchOutcome, FetchRequest, FetchResponse, RelayRequest, fetch
 use crate::consumer::context::PartitionContext;
 use crate::rpc::{Message, RequestError};
 use crate::service::BoxError;
-use crate::types::{CollectByInsertion, PartitionId};
+use crate::types::{BinaryError, CollectByInsertion, PartitionId};
 
 /// The timeout doubles after each one, because a late response is usually queued on a slow link.
 const TIMEOUT_MIN: Duration = Duration::from_secs(3);
@@ -59,7 +59,7 @@ impl FetchedPartition {
         self.stop.cancel();
     }
 
-    fn accept(&self, outcome: FetchOutcome, response: &FetchResponse) -> Result<(), postcard::Error> {
+    fn accept(&self, outcome: FetchOutcome, response: &FetchResponse) -> Result<(), BinaryError> {
         match outcome {
             FetchOutcome::Messages { .. } if self.stop.is_cancelled() => {}
             FetchOutcome::Messages { pieces, through } => {
@@ -139,7 +139,7 @@ impl Fetcher {
         let node = self.stream.node().await;
         let mut limit = TIMEOUT_MIN;
 
-        for round in 0_usize.. {
+        for round in 0..=usize::MAX {
             let partitions = self.active_partitions();
             if partitions.is_empty() {
                 self.problem.send_replace(None);
@@ -242,9 +242,9 @@ impl Fetcher {
             None => {
                 let subject = fetch_subject(&self.stream.consumer.ring);
                 let response =
-                    node.bus.request(&subject, Vec::new(), postcard::to_stdvec(&request)?.into(), limit).await?;
+                    node.bus.request(&subject, Vec::new(), postcard::to_vec(&request)?.into(), limit).await?;
 
-                postcard::from_bytes(&response.payload)?
+                postcard::from_bytes(&response.payload).map_err(BinaryError::from)?
             }
         };
 
@@ -272,7 +272,7 @@ impl Fetcher {
         let request = RelayRequest::Interrupt { node: node.name.clone() };
         if let Some(relay) = self.stream.local_relay() {
             drop(relay.submit(request));
-        } else if let Ok(payload) = postcard::to_stdvec(&request) {
+        } else if let Ok(payload) = postcard::to_vec(&request) {
             let subject = fetch_subject(&self.stream.consumer.ring);
             let _ = node.bus.publish(Message { subject, payload: payload.into(), ..Message::default() }).await;
         }

@@ -142,7 +142,7 @@ impl Serialize for SequenceRuns {
             end = run[run.len() - 1];
         }
 
-        let bytes = postcard::to_stdvec(&runs).map_err(serde::ser::Error::custom)?;
+        let bytes = postcard::to_vec(&runs).map_err(serde::ser::Error::custom)?;
         serializer.serialize_str(&BASE64.encode(bytes))
     }
 }

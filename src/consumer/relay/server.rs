@@ -139,7 +139,7 @@ impl FetchServer<'_> {
 
     async fn send(&self, reply_to: FetchReplyTo, result: FetchResult) {
         match reply_to {
-            FetchReplyTo::Subject(subject) => reply(self.relay, subject, postcard::to_stdvec(&result).ok()).await,
+            FetchReplyTo::Subject(subject) => reply(self.relay, subject, postcard::to_vec(&result).ok()).await,
             FetchReplyTo::Local(sender) => drop(sender.send(result)),
         }
     }

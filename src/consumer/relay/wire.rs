@@ -9,7 +9,7 @@ use super::position::{StreamCut, StreamPosition};
 use super::record::StreamSelection;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::options::StartPosition;
-use crate::types::{PartitionId, RingName};
+use crate::types::{BinaryError, PartitionId, RingName, append_binary};
 
 pub(super) fn fetch_subject(ring: &RingName) -> String {
     format!("{ring}.node.stream")
@@ -92,17 +92,17 @@ pub(super) struct MessagePiece {
 }
 
 /// The key, the subject and the headers, followed by the body.
-pub(super) fn encode_message(message: &StreamMessage) -> Result<Bytes, postcard::Error> {
+pub(super) fn encode_message(message: &StreamMessage) -> Result<Bytes, BinaryError> {
     const LENGTHS_BYTES: usize = 16;
 
-    let buffer = Vec::with_capacity(LENGTHS_BYTES + message.key.len() + message.bytes());
-    let mut buffer = postcard::to_io(&(&message.key, &message.subject, &message.headers), buffer)?;
+    let mut buffer = Vec::with_capacity(LENGTHS_BYTES + message.key.len() + message.bytes());
+    append_binary(&mut buffer, &(&message.key, &message.subject, &message.headers))?;
     buffer.extend_from_slice(&message.payload);
 
     Ok(buffer.into())
 }
 
-pub(super) fn decode_message(start: PieceStart, encoded: &Bytes) -> Result<StreamMessage, postcard::Error> {
+pub(super) fn decode_message(start: PieceStart, encoded: &Bytes) -> Result<StreamMessage, BinaryError> {
     let ((key, subject, headers), body) = postcard::take_from_bytes(encoded)?;
     let PieceStart { sequence, timestamp_nanos, .. } = start;
 

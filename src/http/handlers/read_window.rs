@@ -77,7 +77,7 @@ impl ReadWindow {
 
     /// Returns whether `change` gave a new size.
     fn resize(&self, change: impl FnMut(usize) -> Option<usize>) -> bool {
-        self.slots.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
+        self.slots.try_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
     }
 }
 

@@ -213,12 +213,10 @@ impl SnapshotWriter<'_> {
         let since_boot_ms = reading_ms(boot_clock(self.parts));
         let boot = if is_from_earlier_boot { String::new() } else { machine.boot_id() };
         let origin = SnapshotOrigin { incarnation: self.incarnation, boot, since_boot_ms };
-        let encoded = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
-
-        let encoded = encoded.and_then(|head| match replay_from {
-            Some(replay_from) => postcard::to_extend(&replay_from, head),
-            None => Ok(head),
-        });
+        let encoded = match replay_from {
+            Some(replay_from) => postcard::to_vec(&(head, origin, replay_from)),
+            None => postcard::to_vec(&(head, origin)),
+        };
 
         let head = encoded.map_err(|_| FileError::Corrupt("cannot encode the header"))?;
         let mut file = self.dir.temp_file()?;

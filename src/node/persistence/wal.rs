@@ -56,7 +56,9 @@ use super::rebooted::RebootedReplicas;
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::RingShape;
 use crate::replica::ReplicatedChange;
-use crate::types::{Epoch, Generation, HostClocks, KeyHash, PartitionCount, PartitionId, Throttle, Version};
+use crate::types::{
+    Epoch, Generation, HostClocks, KeyHash, PartitionCount, PartitionId, Throttle, Version, append_binary,
+};
 
 /// Length and checksum.
 pub(super) const RECORD_HEAD_BYTES: usize = 12;
@@ -260,7 +262,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn encode(record: &BorrowedRecord<'_>, buffer: &mut Vec<u8>) -> io::Result<usize> {
     let start = buffer.len();
     buffer.extend_from_slice(&[0; RECORD_HEAD_BYTES]);
-    postcard::to_io(record, &mut *buffer).map_err(io::Error::other)?;
+    append_binary(buffer, record).map_err(io::Error::other)?;
 
     let (head, body) = buffer[start..].split_at_mut(RECORD_HEAD_BYTES);
     head[..4].copy_from_slice(&u32::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes());

@@ -515,7 +515,7 @@ async fn leave_is_retried_until_the_owner_agrees() {
     let mut requests = owner.subscribe(&subject, None, 8).await.unwrap();
 
     let respond_forever = async {
-        for count in 1.. {
+        for count in 1..=u32::MAX {
             let message = requests.next().await.unwrap();
             let response = if count < 25 {
                 ReplicationResponse::Refused("the owner still needs this replica in the in-sync set".to_owned())

@@ -14,7 +14,7 @@ use super::progress::MemoryShortage;
 use crate::coord::Revision;
 use crate::replica::{ReplicatedChange, ReplicationRequest, ReplicationResponse};
 use crate::rpc::envelope::{EnvelopeError, open, seal};
-use crate::types::{Epoch, NodeId, PartitionId, Time, Version};
+use crate::types::{BinaryError, Epoch, NodeId, PartitionId, Time, Version, append_binary};
 
 /// Buffer space reserved for the overhead of the message and of each change. Usually more than enough.
 const OVERHEAD_BYTES_HINT: usize = 32;
@@ -174,7 +174,7 @@ pub(super) fn encode_group(appends: &[(PartitionId, ReplicationRequest)], now: T
     let message = start_message(GROUP, appends.len() * OVERHEAD_BYTES_HINT + size_hint(changes.clone()))?;
     let body = WireBody { content, ages_ms: ages_ms(changes, now) };
 
-    Ok(postcard::to_io(&body, message).map_err(malformed)?.into())
+    Ok(with_body(message, &body)?.into())
 }
 
 /// A header with room for the body. Encoding the body behind it spares a copy of all the writes.
@@ -187,8 +187,8 @@ fn start_message(partition: PartitionId, body_bytes: usize) -> Result<Vec<u8>, E
 }
 
 pub(in crate::node) fn encode_group_response(responses: &[ReplicationResponse]) -> Result<Bytes, EnvelopeError> {
-    let body = postcard::to_io(responses, Vec::with_capacity(responses.len() * OVERHEAD_BYTES_HINT));
-    seal(&ReplicationHeader { partition: GROUP }, &body.map_err(malformed)?)
+    let body = with_body(Vec::with_capacity(responses.len() * OVERHEAD_BYTES_HINT), responses)?;
+    seal(&ReplicationHeader { partition: GROUP }, &body)
 }
 
 /// Decodes the reply to a group of `count` appends.
@@ -204,7 +204,7 @@ pub(super) fn decode_group_response(message: &Bytes, count: usize) -> Result<Vec
 
 /// Encodes a durability request or its response.
 pub(super) fn encode_durability<T: Serialize + ?Sized>(content: &T) -> Result<Bytes, EnvelopeError> {
-    seal(&ReplicationHeader { partition: DURABILITY }, &postcard::to_stdvec(content).map_err(malformed)?)
+    seal(&ReplicationHeader { partition: DURABILITY }, &postcard::to_vec(content).map_err(malformed)?)
 }
 
 pub(super) fn decode_durability_response(message: &Bytes) -> Result<DurabilityResponse, EnvelopeError> {
@@ -214,7 +214,7 @@ pub(super) fn decode_durability_response(message: &Bytes) -> Result<DurabilityRe
 
 /// Encodes a message of a refill or its response.
 pub(in crate::node) fn encode_refill(content: &impl Serialize) -> Result<Bytes, EnvelopeError> {
-    Ok(postcard::to_io(content, start_message(REFILL, 0)?).map_err(malformed)?.into())
+    Ok(with_body(start_message(REFILL, 0)?, content)?.into())
 }
 
 pub(super) fn decode_refill_response(message: &Bytes) -> Result<RefillResponse, EnvelopeError> {
@@ -224,7 +224,7 @@ pub(super) fn decode_refill_response(message: &Bytes) -> Result<RefillResponse, 
 
 /// Encodes a recovery request or its response.
 pub(super) fn encode_recovery(content: &impl Serialize) -> Result<Bytes, EnvelopeError> {
-    Ok(postcard::to_io(content, start_message(RECOVERY, 0)?).map_err(malformed)?.into())
+    Ok(with_body(start_message(RECOVERY, 0)?, content)?.into())
 }
 
 pub(super) fn decode_recovery_response(message: &Bytes) -> Result<RecoveryResponse, EnvelopeError> {
@@ -244,7 +244,7 @@ pub(super) fn encode_request(
     let mut message = encode_single(partition, request, changes_in(request).iter(), now)?;
 
     if let ReplicationRequest::Append { committed, .. } = request {
-        message = postcard::to_extend(committed, message).map_err(malformed)?;
+        append_binary(&mut message, committed).map_err(malformed)?;
     }
 
     Ok(message.into())
@@ -260,7 +260,7 @@ pub(in crate::node) fn encode_response(
 
     if let Some(shortage) = &response.shortage {
         // Appended after the original fields, so that earlier releases ignore it.
-        message = postcard::to_extend(shortage, message).map_err(malformed)?;
+        append_binary(&mut message, shortage).map_err(malformed)?;
     }
 
     Ok(message.into())
@@ -276,7 +276,7 @@ fn encode_single<'a, T: Serialize>(
     let body = WireBody { content, ages_ms: ages_ms(changes.clone(), now) };
     let message = start_message(partition, size_hint(changes))?;
 
-    postcard::to_io(&body, message).map_err(malformed)
+    with_body(message, &body)
 }
 
 fn ages_ms<'a>(changes: impl Iterator<Item = &'a ReplicatedChange>, now: Time) -> Vec<u32> {
@@ -287,8 +287,13 @@ fn size_hint<'a>(changes: impl Iterator<Item = &'a ReplicatedChange>) -> usize {
     OVERHEAD_BYTES_HINT + changes.map(|change| change.body.len() + OVERHEAD_BYTES_HINT).sum::<usize>()
 }
 
-fn malformed(error: postcard::Error) -> EnvelopeError {
-    EnvelopeError::Malformed(error.to_string())
+fn with_body<T: Serialize + ?Sized>(mut message: Vec<u8>, body: &T) -> Result<Vec<u8>, EnvelopeError> {
+    append_binary(&mut message, body).map_err(malformed)?;
+    Ok(message)
+}
+
+fn malformed(error: impl Into<BinaryError>) -> EnvelopeError {
+    EnvelopeError::Malformed(error.into().to_string())
 }
 
 pub(in crate::node) fn decode_message(message: &Bytes, now: Time) -> Result<ReplicationMessage, EnvelopeError> {

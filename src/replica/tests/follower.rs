@@ -268,7 +268,7 @@ fn an_inexact_replica_reports_no_position_to_the_next_owner() {
 /// Postcard is not self-describing, and one release must be able to read another's messages.
 #[test]
 fn message_encoding_is_stable() {
-    let encoded = |request: &ReplicationRequest| postcard::to_stdvec(request).unwrap();
+    let encoded = |request: &ReplicationRequest| postcard::to_vec(request).unwrap();
     let written = append(2, 7, v(1, 9), &[change(2, 1)]);
     assert_eq!(encoded(&written), [&[0, 2, 7, 1, 9, 1, 2, 1, 4][..], b"body"].concat());
     assert_eq!(encoded(&begin(2, 7, v(1, 9))), [1, 2, 7, 1, 9]);
@@ -291,6 +291,6 @@ fn message_encoding_is_stable() {
     ];
 
     for (response, bytes) in response {
-        assert_eq!(postcard::to_stdvec(&response).unwrap(), bytes, "{response:?}");
+        assert_eq!(postcard::to_vec(&response).unwrap(), bytes, "{response:?}");
     }
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
 use crate::service::{Form, ServiceError, UpcomingKey};
 use crate::types::guard::{self, Guard};
-use crate::types::{DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time};
+use crate::types::{BinaryError, DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time, append_binary};
 
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -299,8 +299,7 @@ pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeErr
     let mut message = Vec::with_capacity(PREFIX_BYTES + TYPICAL_HEAD_BYTES + payload.len());
     message.extend([FORMAT, 0, 0]);
 
-    let mut message =
-        postcard::to_extend(head, message).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
+    append_binary(&mut message, head).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
     let head_bytes = message.len() - PREFIX_BYTES;
     let length = u16::try_from(head_bytes).map_err(|_| EnvelopeError::HeadTooLarge(head_bytes))?;
 
@@ -325,7 +324,8 @@ pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), Envelope
     let head = message.get(PREFIX_BYTES..end).ok_or_else(truncated)?;
 
     // Trailing bytes are fields from a later version.
-    let (head, _) = postcard::take_from_bytes(head).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
+    let (head, _) = postcard::take_from_bytes(head)
+        .map_err(|error| EnvelopeError::Malformed(BinaryError::from(error).to_string()))?;
     Ok((head, message.slice(end..)))
 }
 

@@ -257,6 +257,6 @@ mod tests {
     fn a_report_has_the_bytes_of_format_1() {
         let report = RoomReport { account_bytes: 1, used_bytes: 2, short_bytes: 3, backlogs: vec![(4, 5)] };
 
-        assert_eq!(postcard::to_stdvec(&report).unwrap(), [1, 2, 3, 1, 4, 5]);
+        assert_eq!(postcard::to_vec(&report).unwrap(), [1, 2, 3, 1, 4, 5]);
     }
 }

@@ -19,7 +19,7 @@ use super::job::JobRow;
 use super::sends::SendRow;
 use crate::consumer::{LaneId, StreamOrigin, StreamPosition};
 use crate::service::ServiceError;
-use crate::types::{RequestId, Version};
+use crate::types::{BinaryError, RequestId, Version, append_binary};
 
 /// Format 1. The cache's formats start with other bytes.
 const FORMAT: u8 = b'S';
@@ -174,7 +174,7 @@ pub(in crate::state) enum RowError {
     #[error("the data is not a stateful service's, or was written in a newer format")]
     UnknownFormat,
     #[error("cannot encode or decode a row of state: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] BinaryError),
     #[error("cannot encode or decode the JSON in a row of state: {0}")]
     MalformedJson(#[from] serde_json::Error),
 }
@@ -210,7 +210,7 @@ pub(in crate::state) fn append(buffer: &mut Vec<u8>, row: &Row) -> Result<(), Ro
         return append(buffer, &Row::Job(JobRow::Removed { key: "".into(), name: fields.into() }));
     }
 
-    postcard::to_io(row, buffer)?;
+    append_binary(buffer, row)?;
     Ok(())
 }
 
@@ -234,7 +234,7 @@ pub(in crate::state) fn decode(bytes: &[u8]) -> Result<Vec<Row>, RowError> {
 
     let mut rows = Vec::new();
     while !rest.is_empty() {
-        let (row, after) = postcard::take_from_bytes(rest)?;
+        let (row, after) = postcard::take_from_bytes(rest).map_err(BinaryError::from)?;
         rest = after;
 
         match row {

@@ -13,7 +13,7 @@ use crate::rpc::{CallError, Rejection};
 use crate::service::ServiceError;
 use crate::state::data::partition::{KeyEntry, PartitionState};
 use crate::state::data::rows::MessageId;
-use crate::types::{ErrorCode, PartitionId, SharedSort, Time};
+use crate::types::{BinaryError, ErrorCode, PartitionId, SharedSort, Time, append_binary};
 
 /// The size of a listed key apart from its name.
 const SUMMARY_OVERHEAD_BYTES: usize = 32;
@@ -125,8 +125,10 @@ pub(in crate::state) type UndeliveredRange = Option<(MessageId, MessageId)>;
 pub(in crate::state) fn encode(message: &impl Serialize) -> Result<Bytes, ServiceError> {
     const TYPICAL_MESSAGE_BYTES: usize = 128;
 
-    let buffer = Vec::with_capacity(TYPICAL_MESSAGE_BYTES);
-    postcard::to_io(message, buffer).map(Bytes::from).map_err(ServiceError::internal)
+    let mut buffer = Vec::with_capacity(TYPICAL_MESSAGE_BYTES);
+    append_binary(&mut buffer, message).map_err(ServiceError::internal)?;
+
+    Ok(buffer.into())
 }
 
 pub(in crate::state) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, ServiceError> {
@@ -162,8 +164,8 @@ pub(in crate::state) fn explain_unknown_command(error: CallError) -> CallError {
     }
 }
 
-fn malformed(error: postcard::Error) -> ServiceError {
-    ServiceError::bad_request(format!("not a message of a stateful ring: {error}"))
+fn malformed(error: impl Into<BinaryError>) -> ServiceError {
+    ServiceError::bad_request(format!("not a message of a stateful ring: {}", error.into()))
 }
 
 fn time_to_timer(entry: &KeyEntry, now: Time) -> Option<Duration> {

@@ -186,7 +186,7 @@ async fn one_discard_also_takes_the_sends_that_are_still_at_their_senders_and_no
     break_key(&fixture, BROKEN).await;
 
     // An export's hold makes the partition refuse deliveries.
-    let hold = postcard::to_stdvec(&(7_u64, Duration::from_secs(3), None::<()>)).unwrap();
+    let hold = postcard::to_vec(&(7_u64, Duration::from_secs(3), None::<()>)).unwrap();
     fixture.any_node().call(BROKEN, "$hold", hold).await.unwrap();
 
     for payer in spread_keys::<4>(&fixture) {
@@ -206,7 +206,7 @@ async fn one_discard_also_takes_the_sends_that_are_still_at_their_senders_and_no
 #[tokio::test(start_paused = true)]
 async fn refused_deliveries_are_not_sent_again_until_their_target_accepts() {
     let fixture = ring_with_memory(16, 1 << 30).await;
-    let hold = postcard::to_stdvec(&(7_u64, Duration::from_secs(20), None::<()>)).unwrap();
+    let hold = postcard::to_vec(&(7_u64, Duration::from_secs(20), None::<()>)).unwrap();
     fixture.any_node().call("bob", "$hold", hold).await.unwrap();
 
     for payer in spread_keys::<16>(&fixture) {
@@ -242,7 +242,7 @@ async fn a_node_that_loads_more_sends_than_its_reserve_keeps_them_and_refuses_de
 
     // The hold keeps the next send at its sender until the restart.
     fixture.ring.advance(SECOND * 3).await;
-    let hold = postcard::to_stdvec(&(7_u64, Duration::from_secs(20), None::<()>)).unwrap();
+    let hold = postcard::to_vec(&(7_u64, Duration::from_secs(20), None::<()>)).unwrap();
     fixture.any_node().call("bob", "$hold", hold).await.unwrap();
     fixture.run("ann", send_to("bob", &json!({"add": 1}))).await.unwrap();
     fixture.ring.advance(SECOND * 3).await;

@@ -221,7 +221,7 @@ async fn a_repeated_delivery_is_not_acknowledged_before_the_replicas_have_the_fi
 
     let position = (1_u64, 1_u64, 0_u32);
     let send = ("ann", "bob", "run", r#"{"add":1}"#, 7_u128, None::<&str>);
-    let batch = postcard::to_stdvec(&(0_u16, 0_u64, vec![(position, send)])).unwrap();
+    let batch = postcard::to_vec(&(0_u16, 0_u64, vec![(position, send)])).unwrap();
     let deliver = async || owner.call("bob", "$deliver", batch.clone()).await.unwrap().payload;
 
     replicas.iter().for_each(|name| fixture.ring.set_data_link(name, Link::Deaf));

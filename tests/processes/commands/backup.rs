@@ -164,7 +164,7 @@ async fn an_export_under_writes_and_a_crash_restores_every_entry_in_a_ring_of_17
     let expiries = expiry_times(&source, &keys).await;
 
     let write = async {
-        for round in 0_usize.. {
+        for round in 0..=usize::MAX {
             let (key, entry) = &untagged[round % untagged.len()];
             let rewritten = async {
                 if entry.ttl.is_none() {

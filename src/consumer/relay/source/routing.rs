@@ -9,9 +9,10 @@ use crate::consumer::layout::{covers, without_token};
 use crate::consumer::relay::queue::ReadMessage;
 use crate::consumer::relay::shared::RelayContext;
 use crate::consumer::relay::wire::encode_message;
+use crate::types::BinaryError;
 
 /// A message without its key gets the empty key, which its owner dead-letters or reports.
-pub(super) fn route(relay: &RelayContext, mut message: StreamMessage) -> Result<ReadMessage, postcard::Error> {
+pub(super) fn route(relay: &RelayContext, mut message: StreamMessage) -> Result<ReadMessage, BinaryError> {
     let RelayContext { stream, node, .. } = relay;
     let settings = &stream.consumer.settings;
 

@@ -18,7 +18,7 @@ pub(super) enum SimOp {
 
 impl SimOp {
     pub(super) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).unwrap().into()
+        postcard::to_vec(self).unwrap().into()
     }
 }
 
@@ -68,6 +68,6 @@ impl SimService {
         let mut rest = self.entries.range(from..);
         let entries: Vec<_> =
             rest.by_ref().take(max_entries).map(|(key, (version, value))| (*key, *version, *value)).collect();
-        (postcard::to_stdvec(&entries).unwrap().into(), rest.next().map(|(key, _)| *key))
+        (postcard::to_vec(&entries).unwrap().into(), rest.next().map(|(key, _)| *key))
     }
 }

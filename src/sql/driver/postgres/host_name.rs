@@ -9,7 +9,7 @@ use x509_cert::ext::pkix::name::GeneralName;
 /// Whether a DNS name in the certificate spells the host, even if that is an address. The common name counts too,
 /// unless there is an alternative name of the host's type.
 pub(super) fn matches_as_text(certificate: &Certificate, host: &ServerName<'_>) -> bool {
-    let Ok(extension) = certificate.tbs_certificate.get::<SubjectAltName>() else { return false };
+    let Ok(extension) = certificate.tbs_certificate().get_extension::<SubjectAltName>() else { return false };
     let names = extension.map(|(_, SubjectAltName(names))| names).unwrap_or_default();
     let text = host.to_str();
 
@@ -27,7 +27,7 @@ pub(super) fn matches_as_text(certificate: &Certificate, host: &ServerName<'_>) 
 
 /// The first common name of the subject.
 fn common_name(certificate: &Certificate) -> Option<&[u8]> {
-    let mut attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|part| part.0.iter());
+    let mut attributes = certificate.tbs_certificate().subject().iter();
     attributes.find(|attribute| attribute.oid == COMMON_NAME).map(|attribute| attribute.value.value())
 }
 

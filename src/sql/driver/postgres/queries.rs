@@ -413,5 +413,7 @@ fn column_value(row: &Row) -> Result<ColumnValue, BoxError> {
 fn from_hex(text: &str) -> Result<Vec<u8>, BoxError> {
     let digit =
         |byte: u8| (byte as char).to_digit(16).map(|digit| digit as u8).ok_or("a bytea value is not valid hexadecimal");
-    text.as_bytes().chunks_exact(2).map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
+    let (pairs, _) = text.as_bytes().as_chunks();
+
+    pairs.iter().map(|&[high, low]| Ok(digit(high)? << 4 | digit(low)?)).collect()
 }

@@ -213,6 +213,6 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDe
         return Ok(parsed.subject_public_key_info());
     }
 
-    let key = decode(certificate)?.tbs_certificate.subject_public_key_info.to_der();
+    let key = decode(certificate)?.tbs_certificate().subject_public_key_info().to_der();
     Ok(key.map_err(|_| CertificateError::BadEncoding)?.into())
 }

@@ -5,7 +5,7 @@
 # In production, run three containers with a data directory and NATS_RING_CONSISTENCY=quorum, as kubernetes-workers.yaml
 # does. The program is statically linked, so any Linux base image fits.
 
-FROM python:3.13-slim-bookworm
+FROM python:3.15-slim-bookworm
 COPY --from=nats-ring /nats-ring /nats-ring
 COPY --from=nats-ring /licenses /licenses/nats-ring
 # Some base images, such as the slim ones of Node.js, have no root certificates.

@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-LIBRARIES=(playwright-core@1.64.1 axe-core@4.14.1)
+LIBRARIES=(playwright-core@1.66.1 axe-core@4.14.2)
 folder=$PWD/target/tools/browser
 
 install_chromium() {

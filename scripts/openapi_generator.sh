@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # Those of tests/processes/workers/stateful/generated.rs. Each version pins the libraries of its own output.
 VERSIONS=(7.27.0 7.25.0)
-DEPENDENCY_PLUGIN=org.apache.maven.plugins:maven-dependency-plugin:3.8.1
+DEPENDENCY_PLUGIN=org.apache.maven.plugins:maven-dependency-plugin:3.11.0
 STEP_LIMIT_SECONDS=600
 
 document=$PWD/docs/reference/stateful-worker.yaml

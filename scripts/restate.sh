@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# Installs Restate's server and SDK, and the Node.js that the SDK requires, into target/tools/restate: a peer of
-# `make bench-state`.
+# Installs Restate's server and SDK into target/tools/restate: a peer of `make bench-state`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-PACKAGES=(@restatedev/restate-server@1.8.1 @restatedev/restate-sdk@1.17.2 "node-linux-$(node -p process.arch)@22.24.0")
+PACKAGES=(@restatedev/restate-server@1.8.1 @restatedev/restate-sdk@1.18.4)
 folder=${CARGO_TARGET_DIR:-target}/tools/restate
 
 [ "$(cat "$folder/versions" 2>/dev/null)" != "${PACKAGES[*]}" ] || exit 0

@@ -15,7 +15,7 @@
  * For any other source in /etc/nsswitch.conf, such as mdns or myhostname, glibc would load a library of the host. That
  * library is built for the host's version of glibc, and can crash a program that has another version linked in.
  */
-__attribute__((constructor)) static void use_built_in_sources(void) {
+[[gnu::constructor]] static void use_built_in_sources() {
     __nss_configure_lookup("hosts", "files dns");
     __nss_configure_lookup("services", "files");
     __nss_configure_lookup("passwd", "files");
@@ -27,9 +27,7 @@ __attribute__((constructor)) static void use_built_in_sources(void) {
  * Without getauxval, rustix does not find the vDSO, and every reading of the clock is a system call. Without getrandom,
  * random numbers need /dev/urandom.
  */
-void *__wrap_dlsym(void *handle, const char *name) {
-    (void)handle;
-
+void *__wrap_dlsym([[maybe_unused]] void *handle, const char *name) {
     if (strcmp(name, "getauxval") == 0) {
         return (void *)getauxval;
     }

@@ -7,8 +7,6 @@ from urllib.request import Request, urlopen
 from ground import BUILT, HERE, Ground, free_port, wait_for
 
 MODULES = BUILT.parent / "tools/restate/node_modules"
-# The SDK requires Node.js 22. The ring's workers use the same program.
-NODE = str(MODULES / ".bin/node")
 JSON_TYPE = {"Content-Type": "application/json"}
 
 # Two copies survive the loss of one node, as a quorum of three replicas does. The other settings turn off work that the
@@ -95,7 +93,7 @@ def start_restate(ground: Ground, syncs: bool) -> tuple[int, int]:
 
     worker_port = free_port()
     variables = [f"NODE_PATH={MODULES}", "NODE_ENV=production", "RESTATE_LOGGING=ERROR"]
-    totals_port, _ = ground.listening("env", *variables, NODE, HERE / "restate_bank.cjs", worker_port)
+    totals_port, _ = ground.listening("env", *variables, "node", HERE / "restate_bank.cjs", worker_port)
 
     def serves_some_keys() -> bool:
         for number in range(100):

@@ -32,7 +32,7 @@ from ground import (
     wait_for,
 )
 from pages import report
-from restate import NODE, start_restate
+from restate import start_restate
 from rounds import MICROS, ROUNDS, compare
 from sidecars import create_stream, production_flags, require_quorum, wait_for_ring
 from state_disk import disk, starts
@@ -65,7 +65,7 @@ def post_rate(port: int, path: str, connections: int, keys: int, body: str) -> f
 
 
 def start_sidecars(
-    ground: Ground, ring: str, example: str, *flags: str, program: str = PROGRAM, node_js: str = "node"
+    ground: Ground, ring: str, example: str, *flags: str, program: str = PROGRAM
 ) -> dict[str, tuple[int, int]]:
     """Returns the ports of each sidecar and its worker. In a cluster, each sidecar has its own NATS server."""
     ports = {f"w{number}": (free_port(), free_port()) for number in range(3)}
@@ -76,7 +76,7 @@ def start_sidecars(
         if "--state" in flags:
             node += production_flags(ground)
 
-        worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", node_js, ROOT / "examples/workers" / example]
+        worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", "node", ROOT / "examples/workers" / example]
         supervisor_pid = ground.start(program, "sidecar", *node, *flags, *worker)
 
         # A node that outlives its supervisor drains, and writes into the folder while that is removed.
@@ -230,8 +230,8 @@ class Bank(AnyBank):
 
     call_path = "/v1/call/{}"
 
-    def __init__(self, ground: Ground, ring: str, *flags: str, program: str = PROGRAM, node_js: str = "node") -> None:
-        ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program, node_js=node_js)
+    def __init__(self, ground: Ground, ring: str, *flags: str, program: str = PROGRAM) -> None:
+        ports = start_sidecars(ground, ring, str(HERE / "bank.js"), "--state", *flags, program=program)
         self.ports = {name: port for name, (port, _) in ports.items()}
         self.port = self.ports["w0"]
         self.supervisor_pid = ground.started_pids[-len(ports)]
@@ -508,7 +508,7 @@ def warm_up(*banks: AnyBank) -> None:
 
 def restate() -> None:
     with ProductionGround() as ground:
-        ours = Bank(ground, "ours", node_js=NODE)
+        ours = Bank(ground, "ours")
         theirs = RestateBank(ground, syncs=False)
         warm_up(ours, theirs)
 
@@ -521,7 +521,7 @@ def restate() -> None:
         beside_restate("Completed jobs, each with its call and its result", lambda bank: bank.transfer_rate("job"))
 
     with ProductionGround() as ground:
-        ours = Bank(ground, "ours", "--sync", node_js=NODE)
+        ours = Bank(ground, "ours", "--sync")
         theirs = RestateBank(ground, syncs=True)
         warm_up(ours, theirs)
 

@@ -1,6 +1,6 @@
 // Serves the auction to its sidecar. docs/guides/auction.md explains it. To start it:
 //   nats-ring dev --state --site examples/auction/public -- --forward-headers x-user --pass-status \
-//     -- tsx examples/auction/worker.ts
+//     -- node examples/auction/worker.ts
 import { type IncomingMessage, createServer } from "node:http";
 import { basename } from "node:path";
 import { text } from "node:stream/consumers";

@@ -83,7 +83,7 @@ class Cache:
     key_hash: str
 
     @classmethod
-    async def open(cls, nc: Client, ring: str) -> "Cache":
+    async def open(cls, nc: Client, ring: str) -> Cache:
         """Reads the ring's partition count and hash function, which never change."""
         response = await query_ring(nc, ring)
         return cls(nc, ring, response.get("partitions"), response.get("key_hash", ""))

@@ -29,7 +29,7 @@ async def main(url: str, path: str) -> None:
     while True:
         try:
             messages = await consumer.fetch(100, timeout=1)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             continue
 
         with database:

@@ -30,7 +30,7 @@ static void fail(const char *step) {
     exit(1);
 }
 
-static int intercept_syncs(void) {
+static int intercept_syncs() {
     struct sock_filter rules[] = {
         BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
         BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_fsync, 2, 0),
@@ -86,8 +86,8 @@ int main(int count, char **arguments) {
 
     for (int started = 1; started < THREADS; started++) {
         pthread_t thread;
-        if (pthread_create(&thread, NULL, delay_syncs, NULL) != 0) fail("pthread_create");
+        if (pthread_create(&thread, nullptr, delay_syncs, nullptr) != 0) fail("pthread_create");
     }
 
-    delay_syncs(NULL);
+    delay_syncs(nullptr);
 }

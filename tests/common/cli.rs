@@ -50,9 +50,9 @@ pub fn nginx() -> PathBuf {
     candidates.find(|program| program.is_file()).unwrap_or_else(|| skip("nginx"))
 }
 
-/// The `node_modules` with tsx and openapi-typescript. Skips the test if they are not installed.
+/// The `node_modules` with openapi-typescript. Skips the test if it is not installed.
 pub fn typescript_tools() -> PathBuf {
     let folder = root().join("target/clients/typescript/node_modules");
 
-    if folder.is_dir() { folder } else { skip("tsx and openapi-typescript") }
+    if folder.is_dir() { folder } else { skip("openapi-typescript") }
 }

@@ -22,7 +22,7 @@ fn compile(source: &str, flags: &[&str], extension: &str) -> PathBuf {
 
     // Renamed into place, because another test process may be using the file.
     let built = tempfile::NamedTempFile::new_in(folder).unwrap().into_temp_path();
-    let status = Command::new("cc").args(flags).arg("-o").arg(&built).arg(&source).status().unwrap();
+    let status = Command::new("cc").arg("-std=gnu23").args(flags).arg("-o").arg(&built).arg(&source).status().unwrap();
     assert!(status.success());
 
     let output = folder.join(source.file_name().unwrap()).with_extension(extension);

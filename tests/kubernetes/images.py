@@ -33,7 +33,7 @@ class Contents:
     files: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of_dockerfile(cls, name: str) -> "Contents":
+    def of_dockerfile(cls, name: str) -> Contents:
         text = (ROOT / "deploy" / name).read_text()
         entry_point = re.findall(r"^ENTRYPOINT (.*)", text, re.MULTILINE)[-1]
         last_stage = text.rpartition("\nFROM ")[2]

@@ -22,7 +22,7 @@ class Machines:
     is_this_machine: bool
 
     @classmethod
-    def of(cls, kubectl: Kubectl) -> "Machines":
+    def of(cls, kubectl: Kubectl) -> Machines:
         nodes = kubectl.get("nodes")["items"]
         usable = [node for node in nodes if accepts_pods(node)]
         boot_ids = [node["status"]["nodeInfo"]["bootID"] for node in nodes]

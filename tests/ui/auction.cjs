@@ -8,7 +8,7 @@ const VIEWERS = Array.from({ length: 100 }, (_, number) => `viewer${number}`);
 const USERS = ["alice", "bob", "carol", ...VIEWERS];
 const PASSWORD = "secret";
 const TOKEN = "token-of-the-nodes";
-const WORKER = ["--import", process.env.TSX, "examples/auction/worker.ts"];
+const WORKER = ["examples/auction/worker.ts"];
 const FLAGS = ["--forward-headers", "x-user", "--pass-status", "--consistency", "quorum", "--partitions", "8"];
 
 async function startSidecar(site, name) {

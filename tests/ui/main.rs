@@ -84,7 +84,7 @@ fn a_chat_reconnects_without_a_gap_or_a_repeat() {
 #[test]
 fn the_auction_conserves_money_through_nginx_a_drain_and_a_crash() {
     let mut node = command("auction");
-    node.env("NGINX", cli::nginx()).env("TSX", cli::typescript_tools().join("tsx/dist/loader.mjs"));
+    node.env("NGINX", cli::nginx());
 
     assert!(node.status().unwrap().success());
 }

@@ -9,6 +9,11 @@ use super::skip::skip;
 /// The `nats-ring` program that cargo built for this test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_nats-ring");
 
+/// The program of an example, which cargo builds along with the tests.
+pub fn example(name: &str) -> PathBuf {
+    Path::new(PROGRAM).with_file_name("examples").join(name)
+}
+
 /// For tests that can measure another build: `NATS_RING_PROGRAM`, else [`PROGRAM`].
 pub fn selected_program() -> PathBuf {
     env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| PROGRAM.into()).into()

@@ -113,10 +113,9 @@ impl Sink {
     }
 }
 
-/// Path to the example's binary, in `examples/` next to the test binary's directory.
+/// Path to the example's binary.
 pub fn program() -> PathBuf {
-    let own = std::env::current_exe().unwrap();
-    let program = own.parent().and_then(|deps| deps.parent()).unwrap().join("examples/fenced_writer");
+    let program = super::cli::example("fenced_writer");
     assert!(program.is_file(), "{} is missing: cargo build --example fenced_writer", program.display());
 
     program

@@ -18,8 +18,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 
 /// The path of an example binary, which cargo builds along with the tests.
 fn program(name: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let built = test.ancestors().nth(2).unwrap().join("examples").join(name);
+    let built = common::cli::example(name);
     assert!(built.is_file(), "{} is not there: cargo build --example {name}", built.display());
 
     built

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::cli::{PROGRAM, nats_cli, nats_server, root, typescript_tools};
+use crate::cli::{PROGRAM, example, nats_cli, nats_server, root, typescript_tools};
 use crate::common::skip::skip;
 use crate::server_conf::{ConfFolder, PortMap};
 
@@ -64,8 +64,7 @@ impl Sandbox {
         let with_server = r#"[ "$1 $2" != "dev kill" ] || set -- "$@" --nats "$NATS_URL""#;
         sandbox.shim("nats-ring", &format!("{with_server}\nexec '{PROGRAM}' \"$@\""));
 
-        let examples = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples");
-        let run_example = format!("'run --example counter') exec '{}/counter' ;;", examples.display());
+        let run_example = format!("'run --example counter') exec '{}' ;;", example("counter").display());
         let unknown = "*) echo \"the test does not know 'cargo $*'\" >&2; exit 99 ;;";
 
         sandbox.shim(

@@ -147,8 +147,7 @@ async fn the_python_consumer_applies_each_message_once() {
 #[tokio::test]
 async fn the_rust_consumer_applies_each_message_once() {
     assert_exactly_once(|billing| {
-        let mut command =
-            Command::new(std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/consumer"));
+        let mut command = Command::new(crate::common::cli::example("consumer"));
         command.arg(&billing.url);
         command
     })

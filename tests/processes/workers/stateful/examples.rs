@@ -48,7 +48,7 @@ fn counters(go_worker: &str) -> [(&'static str, &str); 5] {
 
 /// Starts the node `rust` in the ring `counters`.
 fn spawn_rust_counter(ring: &mut StatefulRing) {
-    let program = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/stateful");
+    let program = crate::common::cli::example("stateful");
     let mut command = Command::new(program);
     command.args([&ring.billing.url, "rust"]);
 

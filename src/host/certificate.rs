@@ -14,6 +14,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, SignatureVerificationAlgor
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{CertificateError, Error, InconsistentKeys, OtherError, RootCertStore};
+use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
 use x509_cert::der::{Decode, Encode};
@@ -76,7 +77,7 @@ impl Authorities {
         if let Ok(certificate) = &decoded
             && is_version_1(certificate)
         {
-            return self.verify_directly(certificate, "has X.509 version 1", now, algorithms);
+            return self.verify_directly(end_entity, certificate, "has X.509 version 1", now, algorithms);
         }
 
         // This also rejects unknown critical extensions.
@@ -84,7 +85,7 @@ impl Authorities {
 
         match &decoded {
             Ok(certificate) if is_ca(certificate) => {
-                self.verify_directly(certificate, "is marked as a CA", now, algorithms)
+                self.verify_directly(end_entity, certificate, "is marked as a CA", now, algorithms)
             }
             _ => verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms),
         }
@@ -93,6 +94,7 @@ impl Authorities {
     /// `peculiarity` says why rustls cannot verify the certificate.
     fn verify_directly(
         &self,
+        encoded: &CertificateDer<'_>,
         certificate: &Certificate,
         peculiarity: &'static str,
         now: UnixTime,
@@ -103,7 +105,7 @@ impl Authorities {
         check_key_usage(certificate, KeyUsages::DigitalSignature)?;
 
         let mut issuers = self.issuers_of(certificate).filter(|issuer| may_issue(issuer, now));
-        if issuers.any(|issuer| is_signed_by(certificate, &issuer, algorithms)) {
+        if issuers.any(|issuer| is_signed_by(encoded, certificate, &issuer, algorithms)) {
             return Ok(());
         }
 
@@ -187,8 +189,19 @@ pub(crate) fn has_signed(
     suitable.any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
-fn is_signed_by(certificate: &Certificate, issuer: &Certificate, algorithms: Algorithms<'_>) -> bool {
-    let Ok(message) = certificate.tbs_certificate().to_der() else { return false };
+/// The bytes that the issuer has signed. Encoding the decoded fields again could change the form of a date.
+fn signed_part(encoded: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    let parts = Vec::<AnyRef<'_>>::from_der(encoded).ok()?;
+    parts.first()?.to_der().ok()
+}
+
+fn is_signed_by(
+    encoded: &CertificateDer<'_>,
+    certificate: &Certificate,
+    issuer: &Certificate,
+    algorithms: Algorithms<'_>,
+) -> bool {
+    let Some(message) = signed_part(encoded) else { return false };
     let Some(signature) = certificate.signature().as_bytes() else { return false };
 
     let declared = encode_algorithm(certificate.tbs_certificate().signature());

@@ -13,7 +13,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsageP
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use x509_cert::der::asn1::{Any, BitString};
-use x509_cert::der::{Decode, Encode, Tagged};
+use x509_cert::der::{Decode, Encode, Tag, Tagged};
 
 /// A private certificate authority. Its files are deleted on drop.
 pub struct Authority {
@@ -71,14 +71,33 @@ impl Authority {
     /// Issues a certificate of X.509 version 1, as `openssl x509 -req` of OpenSSL 3.0 does.
     pub fn issue_version_1(&self, common_name: &str) -> Identity {
         let identity = self.issue_with(common_name, &named(common_name, &[]));
-        let pem = std::fs::read_to_string(&identity.certificate).unwrap();
+
+        // The version and the extensions are the fields with context-specific tags.
+        self.rewrite(&identity.certificate, |fields| fields.retain(|field| !field.tag().is_context_specific()));
+        identity
+    }
+
+    /// Gives the authority's own certificate a start date with four digits for the year, which RFC 5280 reserves for
+    /// dates from 2050.
+    pub fn use_generalized_time(&self) {
+        const VALIDITY_FIELD: usize = 4;
+
+        self.rewrite(&self.file, |fields| {
+            let mut dates: Vec<Any> = fields[VALIDITY_FIELD].decode_as().unwrap();
+            dates[0] = Any::new(Tag::GeneralizedTime, &b"20200101000000Z"[..]).unwrap();
+            fields[VALIDITY_FIELD] = Any::encode_from(&dates).unwrap();
+        });
+    }
+
+    /// Edits the fields of the certificate in a file, and signs it again.
+    fn rewrite(&self, file: &Path, edit: impl FnOnce(&mut Vec<Any>)) {
+        let pem = std::fs::read_to_string(file).unwrap();
         let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
         let parts = Vec::<Any>::from_der(&STANDARD.decode(base64).unwrap()).unwrap();
         let [content, algorithm, _] = parts.try_into().unwrap();
 
-        // The version and the extensions are the fields with context-specific tags.
         let mut fields: Vec<Any> = content.decode_as().unwrap();
-        fields.retain(|field| !field.tag().is_context_specific());
+        edit(&mut fields);
 
         let signature = self.issuer.key().sign(&fields.to_der().unwrap()).unwrap();
         let signature = BitString::from_bytes(&signature).unwrap();
@@ -86,8 +105,7 @@ impl Authority {
 
         let lines: Vec<String> = certificate.to_der().unwrap().chunks(48).map(|line| STANDARD.encode(line)).collect();
         let pem = format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"));
-        std::fs::write(&identity.certificate, pem).unwrap();
-        identity
+        std::fs::write(file, pem).unwrap();
     }
 
     /// Issues a certificate with these contents, in files named after `host`.

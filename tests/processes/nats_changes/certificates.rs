@@ -44,6 +44,15 @@ async fn a_node_trusts_a_ca_certificate_as_its_own_server_and_logs_in_with_versi
 }
 
 #[tokio::test]
+async fn a_ca_certificate_with_an_unusual_date_encoding_is_verified_as_it_was_signed() {
+    let own = Authority::with(named("nats", &["127.0.0.1"]));
+    own.use_generalized_time();
+
+    let server = server(&tls(&own.identity(), ""));
+    assert_eq!(connect(&server, &own).await, Ok(()));
+}
+
+#[tokio::test]
 async fn a_ca_certificate_as_its_own_server_needs_its_name_its_validity_and_trust() {
     let mut expired = named("nats", &["127.0.0.1"]);
     expired.not_after = rcgen::date_time_ymd(2020, 1, 1);

@@ -60,7 +60,8 @@ impl Tail {
 
         // A claim that went back to before the tail cannot be told from one that is late, so both count as missing.
         let is_missing = |claim: &Delivery| {
-            let is_in_tail = (self.start..=self.end).contains(&claim.entry.revision);
+            let end = self.end.max(listing.complete_up_to(&claim.entry.key));
+            let is_in_tail = (self.start..=end).contains(&claim.entry.revision);
             let listed = listing.get(&claim.entry.key);
             is_in_tail && listed.is_none_or(|listed| listed.entry.revision < claim.entry.revision)
         };
@@ -84,6 +85,7 @@ mod tests {
 
     const CLAIMS: u64 = 1000;
     const START: u64 = CLAIMS - TAIL_CLAIMS as u64 + 1;
+    const HEAD: Revision = Revision(3 * CLAIMS);
 
     /// Claim `number`, written at `revision`.
     fn write(number: u64, revision: u64) -> Delivery {
@@ -95,19 +97,22 @@ mod tests {
         (1..=claims).map(|number| (format!("own.{number}"), write(number, number))).collect()
     }
 
-    fn is_confirmed(stored_claims: u64, writes: impl Iterator<Item = Delivery>) -> bool {
-        let head = Revision(3 * CLAIMS);
+    fn listing(writes: impl Iterator<Item = Delivery>) -> FeedListing {
         let expected =
-            ExpectedKeys { filter: CLAIMS_FILTER.to_owned(), count: TAIL_CLAIMS as u64, leader_revision: Some(head) };
-        let mut listing = FeedListing::new(std::iter::once(expected), head);
-        writes.for_each(|write| listing.add(0, write, Instant::now()));
+            ExpectedKeys { filter: CLAIMS_FILTER.to_owned(), count: TAIL_CLAIMS as u64, leader_revision: Some(HEAD) };
 
+        let mut listing = FeedListing::new(std::iter::once(expected), HEAD);
+        writes.for_each(|write| listing.add(0, write, Instant::now()));
+        listing
+    }
+
+    fn is_confirmed(stored_claims: u64, writes: impl Iterator<Item = Delivery>) -> bool {
         let mut seen = seen(CLAIMS);
         let tail = Tail::of(&seen).unwrap();
 
         // The old feed is ahead of the listing.
-        seen.insert("own.1".to_owned(), write(1, head.0 + 1));
-        tail.is_confirmed(&seen, &listing, stored_claims)
+        seen.insert("own.1".to_owned(), write(1, HEAD.0 + 1));
+        tail.is_confirmed(&seen, &listing(writes), stored_claims)
     }
 
     #[test]
@@ -136,5 +141,16 @@ mod tests {
         assert!(!is_confirmed(CLAIMS, up_to(CLAIMS - 1)), "the newest claim went back to before the tail");
         assert!(!is_confirmed(CLAIMS, up_to(CLAIMS - 1).chain([write(CLAIMS, START)])), "it went back within the tail");
         assert!(!is_confirmed(CLAIMS - 1, up_to(CLAIMS)), "an older claim was purged");
+    }
+
+    #[test]
+    fn a_lost_write_that_the_old_feed_delivered_late_needs_a_full_listing() {
+        let mut seen = seen(CLAIMS);
+        let tail = Tail::of(&seen).unwrap();
+        let listing = listing((START..=CLAIMS).map(|number| write(number, number)));
+        assert!(tail.is_confirmed(&seen, &listing, CLAIMS));
+
+        seen.insert("own.1".to_owned(), write(1, HEAD.0));
+        assert!(!tail.is_confirmed(&seen, &listing, CLAIMS));
     }
 }

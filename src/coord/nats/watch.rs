@@ -45,6 +45,8 @@ const LARGE_RING_SLOWDOWN: u32 = 3;
 /// Consumers requested per filter to replace a lost feed. If one of three servers is unreachable, a single attempt for
 /// each of three filters fails 70% of the time, and the reader sees no changes meanwhile.
 const RECOVERY_ATTEMPTS_MAX: usize = 4;
+/// How long a caller waits for a first listing that keeps making progress. An overloaded server can take a minute.
+const FIRST_OPEN_TIMEOUT: Duration = Duration::from_mins(5);
 /// Delay before rechecking a suspected rollback.
 const ROLLBACK_RECHECK_PAUSE: Duration = Duration::from_millis(400);
 
@@ -102,7 +104,9 @@ pub(super) async fn start(
 ) -> Result<WatchStream, StoreError> {
     let position_at_open = position.get();
     let backoff = WatchBackoff::new(tuning.idle_heartbeat);
-    let opened = open(&source, backoff.silence_max()).await;
+
+    let opened = tokio::time::timeout(FIRST_OPEN_TIMEOUT, open(&source, backoff.silence_max())).await;
+    let opened = opened.unwrap_or_else(|_| Err(OpenError::Transient(format!("not listed in {FIRST_OPEN_TIMEOUT:?}"))));
     let opened = opened.map_err(|error| StoreError(format!("watch of '{}': {}", source.stream, describe(&error))))?;
     let (items, reader) = mpsc::channel(ITEMS_MAX);
 

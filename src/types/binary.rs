@@ -54,12 +54,7 @@ impl Flavor for Appender<'_> {
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
-        match bytes {
-            // Most numbers take one byte, which is not worth a call of `memcpy`.
-            [byte] => self.0.push(*byte),
-            _ => self.0.extend_from_slice(bytes),
-        }
-
+        self.0.extend_from_slice(bytes);
         Ok(())
     }
 

@@ -444,8 +444,9 @@ impl Service for WorkerService {
         let call = call.header(KEY_HEADER, escape(&request.key));
         let call = request.once.iter().fold(call, |call, once| call.header("ring-request-id", once.id.to_string()));
 
+        // The `http` crate accepts a value that is not ASCII only as bytes.
         let headers = attached_headers(&request.operation)?.only(&self.passthrough.caller_headers);
-        let call = headers.0.into_iter().fold(call, |call, (name, value)| call.header(name, value));
+        let call = headers.0.into_iter().fold(call, |call, (name, value)| call.header(name, value.into_bytes()));
 
         trial.send_to(self.worker.link.instance());
         let response = self.send_work(grant, call, request.payload, self.limits.timeout, &[], None).await;

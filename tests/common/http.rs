@@ -88,7 +88,7 @@ impl Http {
     ) -> Result<Answer, String> {
         let mut request = Request::builder().method(method).uri(url);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
 
         let request = request.body(Full::new(body.unwrap_or_default())).map_err(|e| format!("{url}: {e}"))?;

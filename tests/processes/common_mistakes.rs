@@ -97,6 +97,14 @@ async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_without_percent_encoding_has_its_location() {
+    let cluster = start_cluster().await;
+    let created = ask(&cluster, "POST /v1/keys/café/append", &[FORM], r#"["x"]"#).await;
+
+    assert_eq!((created.status, created.headers["location"].as_bytes()), (201, "../café".as_bytes()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_with_curls_default_content_type_is_json_and_tag_headers_are_merged() {
     let cluster = start_cluster().await;
     ask(&cluster, "PUT /v1/keys/cart", &[FORM], r#"{"apple":1}"#).await;

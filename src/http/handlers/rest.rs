@@ -233,7 +233,7 @@ pub(in crate::http) async fn post(
     let last_segment = resource.rsplit('/').next().unwrap_or_default();
 
     if response.status() == StatusCode::CREATED
-        && let Ok(location) = HeaderValue::try_from(format!("../{last_segment}"))
+        && let Ok(location) = HeaderValue::try_from(format!("../{last_segment}").into_bytes())
     {
         response.headers_mut().insert(LOCATION, location);
     }

@@ -110,7 +110,10 @@ pub(super) fn worker_response(head: ResponseHead, body: Bytes) -> Result<Respons
     // A worker's HTML must not run scripts with the origin of the web UI.
     let response =
         Response::builder().header(X_CONTENT_TYPE_OPTIONS, "nosniff").header(CONTENT_SECURITY_POLICY, "sandbox");
-    let response = head.headers.into_iter().fold(response, |response, (name, value)| response.header(name, value));
+
+    // The `http` crate accepts a value that is not ASCII only as bytes.
+    let headers = head.headers.into_iter();
+    let response = headers.fold(response, |response, (name, value)| response.header(name, value.into_bytes()));
 
     // A stateful worker's reply is `null` by default, and clients would wait for it.
     let body = if head.status == StatusCode::NO_CONTENT { Bytes::new() } else { body };

@@ -385,6 +385,18 @@ async fn only_the_chosen_headers_of_a_caller_reach_the_worker() {
 }
 
 #[tokio::test]
+async fn a_forwarded_header_may_have_any_letters() {
+    let ring = FrameworkRing::new().await;
+    let node = ring.owner("--worker-timeout 20s --forward-headers X-User", FASTAPI).await;
+
+    let url = node.url("/v1/call/user?key=a").await;
+    let answer = Http::with_limit(LIMIT).request_with(Method::POST, &url, &[("x-user", "José")], None).await.unwrap();
+
+    // FastAPI reads the UTF-8 bytes as Latin-1.
+    assert_eq!(answer.json(), json!(["Jos\u{c3}\u{a9}", null]));
+}
+
+#[tokio::test]
 async fn a_message_that_crashed_the_worker_continues_once_that_is_fixed() {
     let ring = FrameworkRing::new().await;
     let folder = tempfile::tempdir().unwrap();

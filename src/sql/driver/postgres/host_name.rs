@@ -31,8 +31,11 @@ fn common_name(certificate: &Certificate) -> Option<&[u8]> {
     attributes.find(|attribute| attribute.oid == COMMON_NAME).map(|attribute| attribute.value.value())
 }
 
-/// A leading `*.` stands for exactly one label.
+/// A leading `*.` stands for exactly one label. A final dot does not count.
 fn matches_pattern(pattern: &[u8], host: &str) -> bool {
+    let pattern = pattern.strip_suffix(b".").unwrap_or(pattern);
+    let host = host.strip_suffix('.').unwrap_or(host);
+
     match pattern.strip_prefix(b"*.") {
         Some(domain) => host.split_once('.').is_some_and(|(_, rest)| domain.eq_ignore_ascii_case(rest.as_bytes())),
         None => pattern.eq_ignore_ascii_case(host.as_bytes()),
@@ -49,5 +52,11 @@ mod tests {
         assert!(!matches_pattern(b"*.example.com", "a.db.example.com"));
         assert!(!matches_pattern(b"*.example.com", "example.com"));
         assert!(!matches_pattern(b"*", "db"));
+    }
+
+    #[test]
+    fn a_final_dot_does_not_count() {
+        assert!(matches_pattern(b"db.example.com.", "db.example.com"));
+        assert!(matches_pattern(b"*.example.com", "db.example.com."));
     }
 }

@@ -103,4 +103,10 @@ mod tests {
             }
         }
     }
+
+    /// Fails after an update of serde_json to a release that could not restore such a value.
+    #[test]
+    fn a_value_may_have_the_key_that_serde_json_uses_internally() {
+        assert!(check_json(br#"{"a":{"$serde_json::private::RawValue":1}}"#).is_ok());
+    }
 }

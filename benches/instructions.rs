@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 const REQUESTS: usize = 2000;
 /// The compiler used for the baselines. With it, counts must be within [`TIGHT`] in either direction; otherwise only an
 /// increase of a third fails.
-const COMPILER: &str = "rustc 1.95.";
+const COMPILER: &str = "rustc 1.100.";
 const TIGHT: f64 = 0.05;
 
 struct Case {

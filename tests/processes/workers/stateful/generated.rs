@@ -21,6 +21,8 @@ const STRICT_VERSION: &str = "7.25.0";
 const APPS: &str = "tests/processes/workers/apps";
 /// Halves the processor time of a short-lived JVM.
 const QUICK_JVM: &str = "-XX:TieredStopAtLevel=1";
+/// As in the generated `pom.xml`. Its release of Spring cannot read classes that are compiled for Java 25.
+const JAVA_RELEASE: &str = "17";
 
 const SHORT_WAIT: &str = "--wait 10s";
 const LONG_WAIT: &str = "--wait 85s";
@@ -68,7 +70,7 @@ impl Generator {
         let javac = || {
             let mut javac = Command::new("javac");
             javac.arg(format!("-J{QUICK_JVM}")).current_dir(&project);
-            javac.args(["-parameters", "-proc:none", "-d", "classes", "-cp", &class_path]);
+            javac.args(["--release", JAVA_RELEASE, "-parameters", "-proc:none", "-d", "classes", "-cp", &class_path]);
             javac
         };
 

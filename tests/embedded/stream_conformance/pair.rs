@@ -14,6 +14,8 @@ const LIMIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// On a busy machine, the server can fail to create a stream just after it has deleted one. The model has no such race.
 const STORE_NOT_CREATED: u64 = 10049;
+/// The server can fail to remove a consumer's folder while it writes the consumer's state there.
+const FOLDER_NOT_REMOVED: u64 = 10051;
 
 const COMPARED_FIELDS: [&str; 22] = [
     "/error/err_code",
@@ -101,6 +103,10 @@ impl ServerPair {
 
             tokio::time::sleep(POLL_INTERVAL).await;
         };
+
+        // The consumer is deleted all the same, which `expect_same_state` checks.
+        let has_left_folder = subject.contains(".CONSUMER.DELETE.") && real["error"]["err_code"] == FOLDER_NOT_REMOVED;
+        let real = if has_left_folder { json!({ "success": true }) } else { real };
 
         let modelled = self.model.receive(SystemTime::now(), &message).unwrap();
 

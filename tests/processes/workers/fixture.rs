@@ -145,7 +145,10 @@ impl WorkerRing {
             let response = self.client.request(format!("$JS.API.{endpoint}"), payload.into()).await;
             let body: Value = serde_json::from_slice(&response.map_err(|error| error.to_string())?.payload).unwrap();
 
-            if body["error"].is_null() { Ok(body) } else { Err(body.to_string()) }
+            // The server can delete a consumer and then fail to remove its folder. A retry would not find the consumer.
+            let has_left_folder = endpoint.starts_with("CONSUMER.DELETE.") && body["error"]["err_code"] == 10051;
+
+            if body["error"].is_null() || has_left_folder { Ok(body) } else { Err(body.to_string()) }
         })
         .await
     }

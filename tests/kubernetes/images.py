@@ -52,7 +52,8 @@ class Contents:
         interpreter = Path(sys.executable).resolve()
         self.add_program(str(interpreter.with_name("python3")), str(interpreter))
 
-        library = Path(sysconfig.get_path("stdlib"))
+        # The image has no symbolic links, and the interpreter looks for its library beside its own real path.
+        library = Path(sysconfig.get_path("stdlib")).resolve()
         for file in library.rglob("*"):
             if not file.is_file() or UNUSED_PYTHON.search(f"/{file.relative_to(library)}"):
                 continue

@@ -349,3 +349,11 @@ pub fn old_server(version: &str) -> PathBuf {
 pub fn other_creation_server() -> PathBuf {
     std::env::var_os("NATS_RING_NATS_SERVER").map_or_else(|| old_server("2.11.11"), PathBuf::from)
 }
+
+/// Whether the server has deleted a consumer, and then failed to remove its folder because it was still writing the
+/// consumer's state there.
+pub fn has_left_consumer_folder(subject: &str, response: &serde_json::Value) -> bool {
+    let description = response["error"]["description"].as_str().unwrap_or_default();
+
+    subject.contains("CONSUMER.DELETE.") && description.contains("directory not empty")
+}

@@ -8,14 +8,12 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::jetstream::{JetStreamModel, StreamModel};
-use crate::common::nats_server::{NatsServer, ServerOptions};
+use crate::common::nats_server::{NatsServer, ServerOptions, has_left_consumer_folder};
 
 const LIMIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// On a busy machine, the server can fail to create a stream just after it has deleted one. The model has no such race.
 const STORE_NOT_CREATED: u64 = 10049;
-/// The server can fail to remove a consumer's folder while it writes the consumer's state there.
-const FOLDER_NOT_REMOVED: u64 = 10051;
 
 const COMPARED_FIELDS: [&str; 22] = [
     "/error/err_code",
@@ -105,8 +103,7 @@ impl ServerPair {
         };
 
         // The consumer is deleted all the same, which `expect_same_state` checks.
-        let has_left_folder = subject.contains(".CONSUMER.DELETE.") && real["error"]["err_code"] == FOLDER_NOT_REMOVED;
-        let real = if has_left_folder { json!({ "success": true }) } else { real };
+        let real = if has_left_consumer_folder(subject, &real) { json!({ "success": true }) } else { real };
 
         let modelled = self.model.receive(SystemTime::now(), &message).unwrap();
 

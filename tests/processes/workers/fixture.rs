@@ -145,8 +145,8 @@ impl WorkerRing {
             let response = self.client.request(format!("$JS.API.{endpoint}"), payload.into()).await;
             let body: Value = serde_json::from_slice(&response.map_err(|error| error.to_string())?.payload).unwrap();
 
-            // The server can delete a consumer and then fail to remove its folder. A retry would not find the consumer.
-            let has_left_folder = endpoint.starts_with("CONSUMER.DELETE.") && body["error"]["err_code"] == 10051;
+            // A retry would not find the consumer.
+            let has_left_folder = crate::common::nats_server::has_left_consumer_folder(endpoint, &body);
 
             if body["error"].is_null() || has_left_folder { Ok(body) } else { Err(body.to_string()) }
         })

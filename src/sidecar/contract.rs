@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::rpc::Rejection;
 use crate::service::{Grant, ServiceError};
-use crate::types::{ErrorCode, RingName};
+use crate::types::{ErrorCode, RingName, deserialize_json_value};
 
 /// The response header that identifies one run of the worker.
 const INSTANCE_HEADER: HeaderName = HeaderName::from_static("ring-instance");
@@ -114,10 +114,10 @@ pub(super) struct WorkerDescription {
     pub(super) operations: Vec<String>,
     pub(super) hooks: Vec<WorkerHook>,
     /// Checked only if the node consumes.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "deserialize_json_value")]
     pub(super) batch: Value,
     /// Only for a stateful worker.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "deserialize_json_value")]
     messages_per_turn: Value,
 }
 

@@ -310,7 +310,7 @@ fn is_same_json(left: &[u8], right: &[u8]) -> bool {
         // Parsing rounds long numbers, so compare the characters too.
         let mut characters: Vec<u8> = text.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
         characters.sort_unstable();
-        serde_json::from_slice::<serde_json::Value>(text).ok().map(|value| (value, characters))
+        crate::types::parse_json_value(text).ok().map(|value| (value, characters))
     };
 
     parse(left).is_some_and(|left| Some(left) == parse(right))

@@ -439,3 +439,23 @@ async fn an_invalidation_with_a_filter_only_in_its_body_is_rejected() {
         assert_eq!(status_and_survival(body).await, (200, false), "{body}");
     }
 }
+
+/// serde_json's `Value` parses the string under this key as JSON, each time with a new limit on the depth.
+#[tokio::test]
+async fn a_body_that_nests_json_in_strings_does_not_overflow_the_stack() {
+    let (ring, _cache, _routes) = one_node_ring().await;
+    let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits::default());
+    let routes = app(AppState::new(cache, Fake::new().await, RequestLimits::default()));
+
+    let (open, close) = ("[".repeat(120), "]".repeat(120));
+    let nested = (0..250).fold("1".to_owned(), |inner, _| {
+        let escaped = inner.replace('\\', r"\u005c").replace('"', r"\u0022");
+
+        format!(r#"{open}{{"$serde_json::private::RawValue":"{escaped}"}}{close}"#)
+    });
+
+    let request = Request::delete("/v1/keys?prefix=a").body(Body::from(nested)).unwrap();
+    let response = routes.oneshot(request).await.unwrap();
+
+    assert_eq!(response.status(), 200);
+}

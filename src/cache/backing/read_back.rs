@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::backing_store::MAX_LOADED_AT_ONCE;
 use super::source::BackingSource;
 use crate::cache::storage::outbox::DueWrite;
+use crate::types::parse_json_value;
 
 /// Checks committed writes. Best effort: after a failure, an entry stays as it was written until it expires.
 pub(super) async fn find_converted<'w>(source: &BackingSource, writes: &[&'w DueWrite]) -> Vec<&'w DueWrite> {
@@ -33,7 +34,7 @@ fn is_same_value(written: &[u8], stored: &[u8]) -> bool {
 
     let is_text =
         |json: &Option<Value>, text: &[u8]| json.as_ref().and_then(Value::as_str).map(str::as_bytes) == Some(text);
-    let [written_json, stored_json] = [written, stored].map(|bytes| serde_json::from_slice::<Value>(bytes).ok());
+    let [written_json, stored_json] = [written, stored].map(|bytes| parse_json_value(bytes).ok());
     is_text(&written_json, stored)
         || is_text(&stored_json, written)
         || written_json.is_some() && written_json == stored_json
@@ -48,5 +49,13 @@ mod tests {
         assert!(is_same_value(br#"{"b":1,"a":[2]}"#, br#"{"a": [2], "b": 1}"#));
         assert!(is_same_value(br#""milk""#, b"milk") && is_same_value(b"milk", br#""milk""#));
         assert!(!is_same_value(b"1.005", b"1.01") && !is_same_value(b"Milk", b"milk"));
+    }
+
+    #[test]
+    fn a_value_that_nests_json_in_strings_is_compared_as_it_is_written() {
+        let written = crate::types::json_nested_in_strings();
+
+        assert!(is_same_value(written.as_bytes(), format!(" {written}").as_bytes()));
+        assert!(!is_same_value(br#"{"$serde_json::private::RawValue":"1"}"#, b"1"));
     }
 }

@@ -18,7 +18,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, printable};
 use crate::cli::common::response::{decode_base64, display_text, field, field_is, optional_field};
-use crate::types::{Consistency, Decimal, RingName};
+use crate::types::{Consistency, Decimal, RingName, parse_json_object};
 
 /// Fields that are shown first, in this order. All others follow.
 const SHOWN_FIRST: [&str; 13] = [
@@ -253,7 +253,7 @@ fn show_value(response: &RawValue, output: &mut Output) -> CommandResult {
 }
 
 fn show_fields(response: &RawValue, output: &mut Output) -> CommandResult {
-    let fields: Map<String, Value> = serde_json::from_str(response.get())
+    let fields = parse_json_object(response.get().as_bytes())
         .map_err(|error| CliError::internal("the response is not a JSON object", error))?;
 
     output.table(&details(&fields))

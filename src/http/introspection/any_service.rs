@@ -12,7 +12,7 @@ use crate::journal::JournalQuery;
 use crate::metrics::{Metrics, SampledMetric};
 use crate::node::Ring;
 use crate::service::ServiceError;
-use crate::types::{Epoch, describe_json_error};
+use crate::types::{Epoch, describe_json_error, parse_json_object};
 
 pub(super) const ALERTS: &str = "alerts";
 pub(super) const JOURNAL: &str = "journal";
@@ -70,7 +70,7 @@ pub(super) fn answer_query(
 pub(super) async fn journal(ring: &Ring, payload: &[u8]) -> Result<Bytes, ServiceError> {
     let fields: Map<String, Value> = match strip_bom(payload).trim_ascii() {
         [] => Map::new(),
-        json => serde_json::from_slice(json).map_err(|error| {
+        json => parse_json_object(json).map_err(|error| {
             let cause = describe_json_error(json, &error);
             ServiceError::bad_request(format!("journal: expected a JSON object: {cause}"))
         })?,

@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use super::ApiError;
 use super::parameters::parameter;
-use crate::types::nearest_name;
+use crate::types::{nearest_name, parse_json_value};
 
 /// These also count if they are misspelt.
 const OPTIONS: [&str; 10] =
@@ -38,7 +38,7 @@ pub(in crate::http) fn reject_filter_in_body(query: &str, body: &[u8]) -> Result
         return Err(unsupported("[object Object]"));
     }
 
-    let filter = match serde_json::from_slice(body) {
+    let filter = match parse_json_value(body) {
         Ok(Value::Array(items)) if items.iter().any(Value::is_string) => Some("keys".to_owned()),
         Ok(Value::String(text)) => filter_in_text(query, &text),
         Ok(json) => filter_in_json(query, &json),

@@ -22,7 +22,7 @@ use crate::state::{
     DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobAttempt, JobSpec, OutgoingMessage, PendingJob, RequestedSend,
     TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnMessages, TurnOutput, Update,
 };
-use crate::types::{SharedSort, describe_json_error};
+use crate::types::{SharedSort, describe_json_error, deserialize_json_value};
 
 pub(super) const MESSAGE_PATH: &str = "/message";
 /// Room for the field names, the ID, the timer and a message's details.
@@ -56,8 +56,10 @@ pub(super) struct OfferedOperations {
     #[serde(deserialize_with = "null_as_default")]
     pub(super) nulls: Nulls,
     /// Checked only if the node consumes.
+    #[serde(deserialize_with = "deserialize_json_value")]
     pub(super) batch: Value,
     /// The same.
+    #[serde(deserialize_with = "deserialize_json_value")]
     messages_per_turn: Value,
     /// Only a worker that keeps its own state has any.
     #[serde(deserialize_with = "null_as_default")]

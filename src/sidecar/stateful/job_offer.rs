@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use super::contract::parse_object;
 use crate::sidecar::contract::OPERATIONS_MAX;
 use crate::state::{JobLimits, check_job_operation};
+use crate::types::parse_json_value;
 
 const EXPECTED: &str = r#"expected each operation with the number of jobs that may run at once, as in {"charge": 20}"#;
 /// Jobs may take this fraction (1/n) of the open files. Callers, watches and the logs need the rest.
@@ -56,7 +57,7 @@ impl JobOffer {
 fn parse_limits(jobs: &RawValue) -> JobLimits {
     let rejected = |problem| JobLimits { problem: Some(problem), ..JobLimits::default() };
 
-    let Ok(Value::Object(entries)) = serde_json::from_str(jobs.get()) else {
+    let Ok(Value::Object(entries)) = parse_json_value(jobs.get().as_bytes()) else {
         return rejected(format!("{EXPECTED}, but found {:.64}", jobs.get()));
     };
 

@@ -17,7 +17,7 @@ use crate::sidecar::contract::{is_close_delimited, not_executed};
 use crate::sidecar::json::BATCH_PATH;
 use crate::sidecar::response::{check_uncompressed, failure_of, missing_route};
 use crate::state::{FullReply, TurnEffects, TurnOutput};
-use crate::types::ErrorCode;
+use crate::types::{ErrorCode, parse_json_value};
 
 /// The text before the path in each framework's 404 for an unknown route.
 const EXPRESS_NO_ROUTE: &str = "Cannot POST ";
@@ -182,7 +182,7 @@ pub(super) fn is_default_not_found(response: &Response<Bytes>) -> bool {
 
 /// FastAPI's reason, if it has rejected the state. That is not the caller's fault, and a deploy can cure it.
 fn describe_invalid_state(body: &[u8]) -> Option<String> {
-    let body: Value = serde_json::from_slice(body).ok()?;
+    let body = parse_json_value(body).ok()?;
     let is_about_state = |error: &&Value| error["loc"][0] == "body" && error["loc"][1] == "state";
     let error = body["detail"].as_array()?.iter().find(is_about_state)?;
 
@@ -191,7 +191,7 @@ fn describe_invalid_state(body: &[u8]) -> Option<String> {
 
 /// FastAPI quotes the whole request, with the key's state, if a field is missing from it. `None` for any other body.
 fn without_quoted_turn(body: &[u8]) -> Option<Bytes> {
-    let mut body: Value = serde_json::from_slice(body).ok()?;
+    let mut body = parse_json_value(body).ok()?;
     let is_turn = |input: &Value| ["key", "id", "state"].iter().all(|field| input.get(field).is_some());
 
     let errors = body.get_mut("detail")?.as_array_mut()?.iter_mut();

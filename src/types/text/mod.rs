@@ -1,6 +1,7 @@
 //! Reads text that users or callers have written, and explains its mistakes. Also formats parts of messages.
 
 mod json_error;
+mod json_value;
 #[cfg(feature = "http")]
 mod nearest_name;
 mod operation;
@@ -10,6 +11,13 @@ use std::time::Duration;
 use humantime::DurationError;
 
 pub(crate) use json_error::describe_json_error;
+#[cfg(feature = "cli")]
+pub(crate) use json_value::deserialize_json_value;
+#[cfg(test)]
+pub(crate) use json_value::json_nested_in_strings;
+#[cfg(feature = "http")]
+pub(crate) use json_value::parse_json_object;
+pub(crate) use json_value::parse_json_value;
 #[cfg(feature = "http")]
 pub(crate) use nearest_name::nearest_name;
 #[cfg(feature = "cli")]

@@ -7,7 +7,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use crate::cli::common::http_client::NodeHttpClient;
-use crate::types::{KeyHash, PartitionCount};
+use crate::types::{KeyHash, PartitionCount, parse_json_value};
 
 const KEYS_PER_PARTITION: usize = 5;
 /// Maximum number of requests in flight.
@@ -107,7 +107,7 @@ pub(super) async fn get(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&st
 /// Returns `None` if the key is not found.
 pub(super) async fn get_one(http: &NodeHttpClient, node: SocketAddr, key: &str) -> Result<Option<Value>, String> {
     let response = http.get(node, &format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))).await?;
-    let body: Value = serde_json::from_slice(&response.body).map_err(|error| error.to_string())?;
+    let body = parse_json_value(&response.body).map_err(|error| error.to_string())?;
     match response.status {
         200 => Ok(Some(body["value"].clone())),
         404 => Ok(None),

@@ -13,7 +13,7 @@ use super::entries;
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::rpc::Bus;
 use crate::rpc::nats::NatsBus;
-use crate::types::{BootClock, Clock};
+use crate::types::{BootClock, Clock, parse_json_value};
 
 /// Number of clients per transport.
 const CLIENTS_PER_TRANSPORT: usize = 4;
@@ -118,7 +118,7 @@ impl LoadTransport {
 async fn request(bus: &NatsBus, operation: &str, body: String) -> Result<Value, String> {
     let response = bus.request(&format!("{RING}.{operation}"), Vec::new(), Bytes::from(body), REQUEST_TIMEOUT).await;
     let response = response.map_err(|error| error.to_string())?;
-    let response: Value = serde_json::from_slice(&response.payload).map_err(|error| error.to_string())?;
+    let response = parse_json_value(&response.payload).map_err(|error| error.to_string())?;
 
     if response.get("error").is_some() { Err(response.to_string()) } else { Ok(response) }
 }

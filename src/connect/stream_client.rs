@@ -9,6 +9,7 @@ use super::connection::Connection;
 use super::options::{ServerVersion, parse_version};
 use super::stream_nats::NatsTransport;
 use super::stream_transport::{JetStreamError, PullInbox, StreamTransport};
+use crate::types::parse_json_value;
 
 /// A stream's response to a message. It does not prove that the stream keeps the message.
 #[derive(Deserialize)]
@@ -90,7 +91,7 @@ impl StreamClient {
     ) -> Result<Value, JetStreamError> {
         let response = self.transport.request(subject, headers, payload).await?;
 
-        let body: Value = serde_json::from_slice(&response).map_err(|error| unparsable(subject, &error))?;
+        let body = parse_json_value(&response).map_err(|error| unparsable(subject, &error))?;
         let Some(error) = body.get("error") else { return Ok(body) };
 
         let JetStreamErrorBody { err_code, description } = JetStreamErrorBody::deserialize(error).unwrap_or_default();

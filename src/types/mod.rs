@@ -59,14 +59,14 @@ pub use request_totals::RequestTotals;
 pub(crate) use request_totals::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS};
 pub(crate) use restart::run_catching_panic;
 pub(crate) use striped::Striped;
+#[cfg(feature = "cli")]
+pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;
 #[cfg(test)]
 pub(crate) use text::json_nested_in_strings;
 pub(crate) use text::{
-    GET_AND_TOUCH, describe_bytes, describe_json_error, may_write, parse_duration, parse_json_value, split_operation,
-    truncate,
+    GET_AND_TOUCH, describe_bytes, describe_json_error, deserialize_json_value, may_write, parse_duration,
+    parse_json_value, split_operation, truncate,
 };
-#[cfg(feature = "cli")]
-pub(crate) use text::{OPERATION_PARAMETER_SEPARATOR, deserialize_json_value};
 #[cfg(feature = "http")]
 pub(crate) use text::{nearest_name, parse_json_object};
 pub use throttle::Throttle;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use crate::connect::{ServerVersion, parse_version};
+use crate::types::deserialize_json_value;
 
 /// Settings together with their JSON, so that an update preserves those that `T` lacks.
 #[derive(Clone, Default, PartialEq)]
@@ -42,7 +43,7 @@ impl<T> Deref for WithJson<T> {
 
 impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for WithJson<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = Value::deserialize(deserializer)?;
+        let json = deserialize_json_value(deserializer)?;
         let decoded = null_as_default(&json).map_err(D::Error::custom)?;
 
         Ok(Self { decoded, json })
@@ -91,7 +92,7 @@ pub(super) fn unix_nanos(time: SystemTime) -> u64 {
 }
 
 #[derive(Clone, Default, PartialEq, Deserialize)]
-pub(crate) struct Metadata(Value);
+pub(crate) struct Metadata(#[serde(deserialize_with = "deserialize_json_value")] Value);
 
 impl Metadata {
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
@@ -395,5 +396,13 @@ mod tests {
 
         assert!(names(json!({ "total": 0, "offset": 0, "limit": 1024, "streams": null })).is_empty());
         assert_eq!(names(json!({ "total": 1, "offset": 0, "limit": 1024, "consumers": ["c"] })), ["c"]);
+    }
+
+    #[test]
+    fn metadata_with_the_key_that_serde_json_uses_internally_stays_text() {
+        let text = r#"{"$serde_json::private::RawValue":"1"}"#;
+        let metadata: WithJson<Metadata> = serde_json::from_str(text).unwrap();
+
+        assert_eq!(metadata.get("$serde_json::private::RawValue"), Some("1"));
     }
 }

@@ -1,4 +1,4 @@
-//! Parses JSON from callers and workers into a `Value`.
+//! Parses JSON from callers, workers and servers into a `Value`.
 //!
 //! `Value`'s own deserialiser treats the key `$serde_json::private::RawValue` as an instruction to parse that key's
 //! string, with a new depth limit each time. Nested strings can thus overflow the stack, which aborts the process. Here

@@ -11,13 +11,11 @@ use std::time::Duration;
 use humantime::DurationError;
 
 pub(crate) use json_error::describe_json_error;
-#[cfg(feature = "cli")]
-pub(crate) use json_value::deserialize_json_value;
 #[cfg(test)]
 pub(crate) use json_value::json_nested_in_strings;
 #[cfg(feature = "http")]
 pub(crate) use json_value::parse_json_object;
-pub(crate) use json_value::parse_json_value;
+pub(crate) use json_value::{deserialize_json_value, parse_json_value};
 #[cfg(feature = "http")]
 pub(crate) use nearest_name::nearest_name;
 #[cfg(feature = "cli")]

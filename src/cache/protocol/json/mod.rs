@@ -9,7 +9,6 @@ mod response;
 mod scanner;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -137,7 +136,8 @@ impl BodyOptions {
         let fields = RequestFields::read(spec.name, body)?;
         fields.parse_command(spec, &Limits::default())?;
 
-        let names: BTreeMap<String, serde::de::IgnoredAny> = serde_json::from_slice(body).unwrap_or_default();
+        let names: std::collections::BTreeMap<String, serde::de::IgnoredAny> =
+            serde_json::from_slice(body).unwrap_or_default();
         if let Some(name) = names.keys().find(|name| *name == "key" || Field::named(name).is_none()) {
             return Err(bad_request(format!(
                 "unknown field \"{:.40}\"; the amount is \"by\"",

@@ -82,8 +82,26 @@ def scale_down(kubectl: Kubectl) -> None:
     kubectl.run("scale", "statefulset", *RINGS, f"--replicas={SCALED_PODS - 1}")
 
 
+def delete_pods(kubectl: Kubectl, *selection: str, options: Sequence[str] = ()) -> None:
+    """Waits by UID. kubectl's own wait can hang if a StatefulSet reuses a pod's name at once."""
+
+    def uids(*arguments: str) -> set[str]:
+        return set(kubectl.run("get", "pods", *arguments, "--output=custom-columns=:metadata.uid").split())
+
+    old_uids = uids(*selection)
+    if not old_uids:
+        raise Failure(f"no pod matches {' '.join(selection)}")
+
+    kubectl.run("delete", "pods", *selection, *options, "--wait=false")
+    wait_until("the deleted pods are gone", lambda: old_uids.isdisjoint(uids()))
+
+
+def kill_pods(kubectl: Kubectl, *selection: str) -> None:
+    delete_pods(kubectl, *selection, options=[KILL])
+
+
 def kill_pod(kubectl: Kubectl) -> None:
-    kubectl.run("delete", "pods", KILL, *(f"{ring}-1" for ring in RINGS))
+    kill_pods(kubectl, *(f"{ring}-1" for ring in RINGS))
 
 
 def replace_volumes(kubectl: Kubectl, pods: list[str], stop_pods: Callable[[], object]) -> None:
@@ -105,15 +123,15 @@ def replace_volumes(kubectl: Kubectl, pods: list[str], stop_pods: Callable[[], o
 
 def lose_volume(kubectl: Kubectl) -> None:
     pods = [f"{ring}-2" for ring in RINGS]
-    replace_volumes(kubectl, pods, lambda: kubectl.run("delete", "pods", KILL, *pods))
+    replace_volumes(kubectl, pods, lambda: kill_pods(kubectl, *pods))
 
 
 def delete_ring_pods(kubectl: Kubectl) -> None:
-    kubectl.run("delete", "pods", f"--selector=app in ({','.join(RINGS)})")
+    delete_pods(kubectl, f"--selector=app in ({','.join(RINGS)})")
 
 
 def kill_all_pods(kubectl: Kubectl) -> None:
-    kubectl.run("delete", "pods", KILL, f"--selector=app in ({','.join(STATEFUL_SETS)})")
+    kill_pods(kubectl, f"--selector=app in ({','.join(STATEFUL_SETS)})")
 
 
 def lose_volume_during_restart(kubectl: Kubectl) -> None:

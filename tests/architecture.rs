@@ -241,18 +241,9 @@ fn sub_layer_violations(graph: &ImportGraph) -> Vec<String> {
         .collect()
 }
 
-/// Whether the file is the `compat` module directly below a layer, which holds the layer's deprecated names.
-fn is_layer_compat(file: &Path) -> bool {
-    matches!(module_path(file).as_slice(), [_, name] if name == "compat")
-}
-
-/// Returns one message for each type whose methods are in too many files, or outside the type's sub-layer. Deprecated
-/// methods in the `compat` module of the type's layer do not count.
+/// Returns one message for each type whose methods are in too many files, or outside the type's sub-layer.
 fn scattered_types(graph: &ImportGraph) -> Vec<String> {
     let scattered = graph.method_files().into_iter().filter(|((home, _), files)| {
-        let is_own_compat = |file: &Path| is_layer_compat(file) && sub_layer_of(file).0 == sub_layer_of(home).0;
-        let files: Vec<_> = files.iter().filter(|file| !is_own_compat(file)).collect();
-
         files.len() > MAX_FILES_PER_TYPE || files.iter().any(|file| sub_layer_of(file) != sub_layer_of(home))
     });
 
@@ -303,24 +294,13 @@ fn the_methods_of_a_type_are_in_at_most_three_files_of_its_sub_layer() {
     assert_none(&scattered_types(&ImportGraph::new(&product_files())));
 }
 
+/// A release removes or renames an item outright, and the changelog has the upgrade step.
 #[test]
-fn deprecated_items_are_only_in_the_compat_module_of_their_layer() {
-    let misplaced = product_files()
-        .into_iter()
-        .filter(|(file, text)| !is_layer_compat(file) && blank_comments_and_literals(text).contains("#[deprecated"));
+fn no_item_is_deprecated() {
+    let deprecating =
+        product_files().into_iter().filter(|(_, text)| blank_comments_and_literals(text).contains("#[deprecated"));
 
-    assert_none(&misplaced.map(|(file, _)| file.display().to_string()).collect::<Vec<_>>());
-}
-
-/// Otherwise a method could escape the limit on files per type by moving there.
-#[test]
-fn the_compat_module_of_a_layer_exports_only_deprecated_items() {
-    for (file, text) in product_files().iter().filter(|(file, _)| is_layer_compat(file)) {
-        let code = blank_comments_and_literals(text);
-        let exported = code.split_whitespace().filter(|word| *word == "pub" || word.starts_with("pub(")).count();
-
-        assert_eq!(code.matches("#[deprecated").count(), exported, "{}", file.display());
-    }
+    assert_none(&deprecating.map(|(file, _)| file.display().to_string()).collect::<Vec<_>>());
 }
 
 /// The import graph does not follow `*`, so a glob import would hide dependencies from the tests above.

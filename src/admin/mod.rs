@@ -15,7 +15,6 @@
 
 mod bucket;
 mod bucket_view;
-mod compat;
 mod config;
 mod drain;
 mod error;
@@ -41,6 +40,3 @@ pub use types::{
     Safety,
 };
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Change, PartitionStanding, PlacesKeptFor, Told};

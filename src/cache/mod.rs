@@ -23,7 +23,6 @@
 
 mod backing;
 mod client;
-mod compat;
 mod engine;
 mod model;
 mod protocol;
@@ -89,6 +88,3 @@ pub(crate) use self::{
     protocol::{command, fields, json, misnamed_fields, misspellings, table},
 };
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Held, Turn, Watched};

@@ -23,7 +23,6 @@ mod backup;
 mod bench;
 mod commands;
 mod common;
-mod compat;
 mod completion;
 mod data;
 mod dev;
@@ -52,9 +51,6 @@ use common::logging;
 use common::output::print_warning;
 use data::lock::watchdog;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Failure, give_freed_memory_back_at_once};
 
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {

@@ -8,7 +8,6 @@
 //! stored under each key. Start at `store`.
 
 mod claim_extension;
-mod compat;
 mod drains;
 mod generation_start;
 pub mod mem;
@@ -45,6 +44,3 @@ pub use store::{
 
 pub use crate::types::OnLoss;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Followed, Follower, KeptPlaces, Knew, Resumed};

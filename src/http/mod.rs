@@ -15,7 +15,6 @@
 //! 4. `router`: the routes ([`app`]), [`BrowserPolicy`], authentication and the request timeout.
 //! 5. `server`: the listener ([`bind`], [`serve`]), TLS and graceful shutdown.
 
-mod compat;
 mod handlers;
 mod introspection;
 mod protocol;
@@ -44,6 +43,3 @@ pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
 #[cfg(feature = "cli")]
 pub(crate) use server::{TlsFiles, serve_with};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{cache_figures, gauges};

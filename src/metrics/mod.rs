@@ -4,7 +4,6 @@
 //! start with `nats_ring_`, except for the standard process metrics. Units are seconds and bytes. All label values are
 //! known in advance, so no request can add a time series.
 
-mod compat;
 mod labels;
 mod process;
 mod recorder;
@@ -16,9 +15,6 @@ pub use labels::{Hook, MoveOutcome, RequestOutcome};
 pub use recorder::Metrics;
 pub use sampled::{Gauges, SampledMetric};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Figure, MoveEnd, Outcome};
 
 /// Media type of [`Metrics::encode`]'s text.
 #[doc(hidden)]

@@ -18,7 +18,6 @@
 //! - `handle` is the public handle and its builder.
 
 mod base;
-mod compat;
 mod driver;
 mod events;
 mod handle;
@@ -44,11 +43,4 @@ pub use membership::MetaError;
 #[cfg(feature = "cli")]
 pub(crate) use persistence::UnusedFiles;
 
-/// Former names of re-exported types.
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::rpc::status::{CopiesUnderWay, CopyStatus, Waits, WaitsFor};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Copying, CreatedWith, PlacesKept, Returning};

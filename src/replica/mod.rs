@@ -15,7 +15,6 @@
 //! full sync, and `stream` is the ID of one.
 
 mod bounds;
-mod compat;
 mod confirm;
 mod follower;
 mod incoming_sync;
@@ -40,9 +39,6 @@ pub use log::{Log, ReplicatedChange};
 pub use message::{CHUNK_WINDOW, ReplicationRequest, ReplicationResponse};
 pub use peer::{PeerState, Progress};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Ask, Change, Due, Failure, Report, Send, Standing, Told};
 
 /// State that checks its invariants in test builds. The implementations are in `validate`.
 #[cfg(feature = "guard-switches")]

@@ -5,7 +5,6 @@
 //!
 //! An embedder needs only [`Event`], the types in its variants, and [`Timing`].
 
-mod compat;
 mod congestion;
 mod event;
 mod failure;
@@ -35,6 +34,3 @@ pub use report::{
 };
 pub use settings::{Identity, PreviousMembership, Timing};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Former, Outcome, PlacesEnd, PlacesReport, Report, Standing};

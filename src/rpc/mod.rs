@@ -18,7 +18,6 @@
 //! 6. `router`: sends a call to the key's owner or a replica, and retries when that is safe.
 //! 7. `connectivity`: changes server, or makes the node yield, when the network fails in part.
 
-mod compat;
 mod connectivity;
 mod router;
 mod routes;
@@ -68,6 +67,3 @@ pub(crate) use wire::peer_probe;
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
 pub(crate) use wire::reply_subject::is_allowed_for_relay;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{How, sound_trace};

@@ -3,7 +3,6 @@
 mod adapter;
 mod builtin;
 mod change_log;
-mod compat;
 mod error;
 mod grant;
 mod headers;
@@ -41,9 +40,6 @@ use crate::health::Vitals;
 pub use crate::replica::ReplicatedChange;
 use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Copies, Notes};
 
 /// Any error of a service.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -7,7 +7,6 @@
 //! - `database`, `loader`, `writer`: the public handles.
 
 mod change_listener;
-mod compat;
 mod database;
 mod driver;
 mod loader;
@@ -21,6 +20,3 @@ pub(crate) use model::RejectedWrite;
 pub use model::{CheckError, DatabaseError, InvalidIdentifier, RefusedRow, Rows};
 pub use writer::RowWriter;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::InvalidRows;

@@ -151,7 +151,6 @@
 
 mod builder;
 mod clock;
-mod compat;
 mod delayed_watch;
 mod environment;
 mod fault_injection;
@@ -175,6 +174,3 @@ pub use crate::rpc::mem::BusFaultCounts;
 #[doc(inline)]
 pub use crate::rpc::mem::{BusFaults, LinkShape};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{BusFired, Write};

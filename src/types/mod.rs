@@ -8,7 +8,6 @@ mod attempts;
 mod binary;
 mod capability;
 mod compact;
-mod compat;
 mod decimal;
 mod error_code;
 mod flow;
@@ -74,6 +73,3 @@ pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;
 pub use version::{Version, VersionError};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{Chance, CopyRules, InvalidRequestName, Once, REQUEST_NAME_MAX_BYTES};

@@ -22,9 +22,6 @@ use crate::coord::store::{
 };
 use crate::types::guard::{self, Guard};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::coord::compat::WatchesFired;
 
 /// Maximum number of writes that [`MemStore::rollback`] can undo.
 const UNDO_MAX: usize = 4096;

@@ -68,6 +68,3 @@ pub use records::{PlanConstraints, Planned, plan_rows};
 pub use solve::plan;
 pub(crate) use substitution::OwnerSubstitution;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::ring::compat::Wishes;

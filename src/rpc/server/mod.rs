@@ -73,9 +73,6 @@ use waiting::WaitingResponse;
 use wind_down::{PendingCalls, WindDown, begin_wind_down};
 pub(crate) use work_queue::{QueueConsumer, WorkQueue};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::rpc::compat::Answer;
 
 /// Minimum number of worker threads for more than one lane. With fewer, the NATS connection and the task that reads
 /// the requests already keep all threads busy.

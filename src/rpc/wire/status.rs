@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{NodeName, PartitionId, RingName, SharedSort};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::rpc::compat::{CopiesUnderWay, CopyStatus, Waiting, Waits, WaitsFor};
 
 /// Maximum number of learners, and of waiting partitions, that are listed individually.
 #[doc(hidden)]

@@ -2,9 +2,6 @@
 
 use crate::types::{NodeId, NodeName, PartitionId, RingName};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::rpc::compat::{Asked, any_of, asked, node_start};
 
 /// Queue group for requests that any node may handle.
 pub const QUEUE: &str = "nats-ring";

@@ -33,9 +33,6 @@ use routed::{INBOX_PREFIX, Routed};
 pub use shaping::{LinkShape, Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::rpc::compat::BusFired;
 
 /// The NATS server's default.
 const MAX_PAYLOAD: usize = 1024 * 1024;

@@ -67,7 +67,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: node
-          image: registry.example.com/nats-ring:0.8.0
+          image: registry.example.com/nats-ring:0.9.0
           ports: [{ name: http, containerPort: 8080 }]
           env:
             - { name: NATS_RING_NODE, valueFrom: { fieldRef: { fieldPath: metadata.name } } }

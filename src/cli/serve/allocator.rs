@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 #[cfg(feature = "jemalloc")]
-use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
+use tikv_jemalloc_ctl::{Access, Name, Result, arenas};
 
 use crate::host::container::{disable_huge_pages, resident_bytes};
 use crate::types::BootClock;
@@ -80,8 +80,15 @@ fn set_decays(_dirty_ms: isize) -> Result<(), std::convert::Infallible> {
 
 /// Sets the decay of dirty pages to `dirty_ms`, and that of muzzy pages to zero.
 #[cfg(feature = "jemalloc")]
+#[allow(unsafe_code)] // jemalloc's options have no safe interface, because their types are not checked.
 fn set_decays(dirty_ms: isize) -> Result<()> {
-    let set = |name: String| name.name().write(if name.contains("dirty") { dirty_ms } else { 0 });
+    let set = |name: String| {
+        let decay_ms = if name.contains("dirty") { dirty_ms } else { 0 };
+        // SAFETY: each decay option is an `ssize_t` that may be read and written, and holds no pointer.
+        let option = unsafe { Name::<isize>::new(name.as_bytes()) }?;
+
+        option.write(decay_ms)
+    };
 
     // Set the default for future arenas, then each existing arena. Errors for arenas that do not exist yet are ignored.
     DECAY_OPTIONS.iter().try_for_each(|decay| set(format!("arenas.{decay}\0")))?;

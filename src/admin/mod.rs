@@ -39,4 +39,3 @@ pub use types::{
     OwnershipState, PartitionMove, PartitionOverview, Preview, Reason, ReservationOverview, RingEvent, RingEvents,
     Safety,
 };
-

@@ -87,4 +87,3 @@ pub(crate) use self::{
     protocol::evictions::EvictionSummary,
     protocol::{command, fields, json, misnamed_fields, misspellings, table},
 };
-

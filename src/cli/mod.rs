@@ -51,7 +51,6 @@ use common::logging;
 use common::output::print_warning;
 use data::lock::watchdog;
 
-
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     run_arguments(arguments.into_iter().collect())

@@ -6,10 +6,11 @@
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::parts::{ClientParts, FoundRing};
@@ -90,7 +91,7 @@ impl ClaimTracker {
         }
 
         self.revisions.insert(partition, update.revision);
-        let mut in_sync_sets = self.in_sync_sets.write().unwrap_or_else(PoisonError::into_inner);
+        let mut in_sync_sets = self.in_sync_sets.write();
         in_sync_sets.insert(partition, claim.replicas.clone());
 
         Some((partition, claim.holder().map(|owner| (owner.clone(), claim.epoch))))
@@ -104,11 +105,11 @@ impl Routing {
     }
 
     pub(super) fn router(&self) -> Arc<Router> {
-        Arc::clone(&self.router.read().unwrap_or_else(PoisonError::into_inner).router)
+        Arc::clone(&self.router.read().router)
     }
 
     pub(super) fn partitions(&self) -> PartitionCount {
-        self.router.read().unwrap_or_else(PoisonError::into_inner).partitions
+        self.router.read().partitions
     }
 
     /// Waits until the owners have been loaded.
@@ -167,7 +168,7 @@ impl Routing {
 
     /// Replaces the router if the partition count or key hash changed. In-flight calls finish on the old router.
     fn reconfigure_router(&self, meta: &Meta) {
-        let mut current = self.router.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.router.write();
         if (current.partitions, current.key_hash) != (meta.partitions, meta.key_hash) {
             *current = build_router(&self.parts, meta);
         }
@@ -182,7 +183,7 @@ impl Routing {
         let in_sync_sets = Arc::clone(&claims.in_sync_sets);
 
         router.set_in_sync_lookup(Arc::new(move |partition| {
-            in_sync_sets.read().unwrap_or_else(PoisonError::into_inner).get(&partition).cloned().unwrap_or_default()
+            in_sync_sets.read().get(&partition).cloned().unwrap_or_default()
         }));
 
         while let Some(event) = watcher.next().await {

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use config::{Map, Source, Value};
+use parking_lot::Mutex;
 
 use super::error::ConfigError;
 use super::secret_file::secret_or_file;
@@ -127,7 +127,7 @@ impl ResolvedSettings {
         let value = self.given_as(setting.name);
 
         if let Some(file) = setting.secret_file {
-            let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut secrets = self.secrets.lock();
             let read = || secret_or_file(setting.name, value, self.given_as(file));
             return secrets.entry(setting.name).or_insert_with(read).clone();
         }

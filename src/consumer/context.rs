@@ -1,9 +1,10 @@
 //! The state that all partitions of a consumer share, and the state of one partition.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -142,7 +143,7 @@ impl ConsumerContext {
     }
 
     fn congestion(&self) -> MutexGuard<'_, CongestionControl> {
-        self.congestion.lock().unwrap_or_else(PoisonError::into_inner)
+        self.congestion.lock()
     }
 
     /// Releases the permit of an attempt, and adapts the concurrency. Returns whether the attempt has failed only
@@ -232,7 +233,7 @@ impl PartitionContext {
     }
 
     pub(super) fn progress(&self) -> MutexGuard<'_, PartitionProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     /// Waits for a state of the grant. If the partition is lost instead, its task is aborted.

@@ -1,8 +1,8 @@
 //! The missed messages and blocked keys of a ring. They are kept in its bucket, so that they outlast their nodes.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -68,7 +68,7 @@ pub(super) struct NoteKeeper {
 
 impl NoteKeeper {
     fn missed(&self) -> MutexGuard<'_, MissedReports> {
-        self.missed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.missed.lock()
     }
 
     pub(super) fn add_missed(&self, now: Time, detail: String) {

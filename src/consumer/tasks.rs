@@ -1,11 +1,12 @@
 //! Runs a task for each partition that this node owns, and reports their progress.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -178,7 +179,7 @@ impl PartitionTasks {
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<PartitionId, RunningPartition>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 
     pub(crate) fn start(&self, grants: &[Grant]) {
@@ -315,7 +316,7 @@ impl PartitionTasks {
         let ConsumerContext { settings, clock, last_failure, .. } = &*self.context;
         let limit = STALL_MIN.max(settings.message_timeout * STALL_TIMEOUTS);
 
-        let mut timer = self.stall.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut timer = self.stall.lock();
         let stall = timer.observe(clock.now(), unblocked_keys > 0, report.handled + report.dead_lettered);
         if stall < limit {
             return None;

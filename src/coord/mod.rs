@@ -43,4 +43,3 @@ pub use store::{
 };
 
 pub use crate::types::OnLoss;
-

@@ -1,9 +1,9 @@
 //! Stores each node's last health report. The load is used while the report is fresh, and the alerts for an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use serde::{Deserialize, Serialize};
 
 use super::activity::NodeActivity;
@@ -174,16 +174,16 @@ impl HealthBoard {
     }
 
     pub(crate) fn token_file_error(&self) -> MutexGuard<'_, Option<String>> {
-        self.token_file_error.lock().unwrap_or_else(PoisonError::into_inner)
+        self.token_file_error.lock()
     }
 
     fn reports(&self) -> RwLockReadGuard<'_, Reports> {
-        self.reports.read().unwrap_or_else(PoisonError::into_inner)
+        self.reports.read()
     }
 
     /// Stores a report. One from a new node is dropped if `NODES_MAX` nodes have reported within the last hour.
     pub(crate) fn put(&self, now: Time, report: HealthReport) {
-        let mut reports = self.reports.write().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.reports.write();
         if !reports.contains_key(&report.load.node) {
             reports.retain(|_, entry| entry.age(now) < ALERT_RETENTION);
 
@@ -213,7 +213,7 @@ impl HealthBoard {
     /// Adds to the history. Counts `serving` and the withdrawn nodes, which still route calls. The report of a node that
     /// has gone takes long to expire.
     pub(crate) fn record_history(&self, serving: &BTreeSet<NodeName>, uptime: Duration, now: Time) {
-        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.history.lock();
         let reports = self.reports();
 
         // Until the first round of reports has arrived, the sums would rise for no reason. Version 0.1 sends none.
@@ -235,7 +235,7 @@ impl HealthBoard {
 
     #[cfg(feature = "http")]
     pub(crate) fn history(&self, now: Time) -> Vec<RingSample> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner).samples(now)
+        self.history.lock().samples(now)
     }
 
     /// The nodes whose process is running, even if they have withdrawn from the ring.

@@ -42,4 +42,3 @@ pub use router::{BrowserPolicy, BrowserPolicyError, app};
 pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
 #[cfg(feature = "cli")]
 pub(crate) use server::{TlsFiles, serve_with};
-

@@ -15,7 +15,6 @@ pub use labels::{Hook, MoveOutcome, RequestOutcome};
 pub use recorder::Metrics;
 pub use sampled::{Gauges, SampledMetric};
 
-
 /// Media type of [`Metrics::encode`]'s text.
 #[doc(hidden)]
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

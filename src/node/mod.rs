@@ -42,5 +42,3 @@ pub use handle::{DEFAULT_LEASE, NodeBuilder, Queries, Ring, StartError, WeakRing
 pub use membership::MetaError;
 #[cfg(feature = "cli")]
 pub(crate) use persistence::UnusedFiles;
-
-

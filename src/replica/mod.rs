@@ -39,7 +39,6 @@ pub use log::{Log, ReplicatedChange};
 pub use message::{CHUNK_WINDOW, ReplicationRequest, ReplicationResponse};
 pub use peer::{PeerState, Progress};
 
-
 /// State that checks its invariants in test builds. The implementations are in `validate`.
 #[cfg(feature = "guard-switches")]
 trait Validate {

@@ -33,4 +33,3 @@ pub use report::{
     CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,
 };
 pub use settings::{Identity, PreviousMembership, Timing};
-

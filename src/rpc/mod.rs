@@ -66,4 +66,3 @@ pub(crate) use wire::memory_report::{MEMORY_QUERY, MemoryReport};
 pub(crate) use wire::peer_probe;
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
 pub(crate) use wire::reply_subject::is_allowed_for_relay;
-

@@ -1,8 +1,8 @@
 //! Buffers journal entries in bounded memory, without waiting. Repeated entries are counted.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use crate::types::{ErrorCode, PartitionId, split_operation};
@@ -51,7 +51,7 @@ impl EntriesOfType {
 
 impl JournalBuffer {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, EntriesOfType>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds one entry.

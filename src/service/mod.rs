@@ -40,7 +40,6 @@ use crate::health::Vitals;
 pub use crate::replica::ReplicatedChange;
 use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
 
-
 /// Any error of a service.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -1,10 +1,11 @@
 //! One run of a worker, from when the sidecar first uses it until it has failed.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use super::contract::{WorkerHook, not_executed};
@@ -73,11 +74,11 @@ impl WorkerInstance {
     }
 
     pub(super) fn rejections(&self) -> MutexGuard<'_, Option<Rejections>> {
-        self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rejections.lock()
     }
 
     fn pending(&self) -> MutexGuard<'_, BTreeMap<Duration, usize>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     pub(super) fn longest_pending_limit(&self) -> Duration {

@@ -5,13 +5,14 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
+use parking_lot::RwLock;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 
@@ -116,12 +117,12 @@ impl WorkerLink {
     }
 
     pub(super) fn instance(&self) -> Arc<WorkerInstance> {
-        Arc::clone(&self.instance.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.instance.read())
     }
 
     /// Returns the previous instance.
     pub(super) fn replace_instance(&self, instance: WorkerInstance) -> Arc<WorkerInstance> {
-        std::mem::replace(&mut *self.instance.write().unwrap_or_else(PoisonError::into_inner), Arc::new(instance))
+        std::mem::replace(&mut *self.instance.write(), Arc::new(instance))
     }
 
     pub(super) fn is_busy(&self) -> bool {

@@ -8,7 +8,6 @@ use std::error::Error;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use hyper::client::conn::http1;
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tower::ServiceExt;
@@ -255,7 +255,7 @@ impl ConnectionPool {
     }
 
     fn idle(&self) -> MutexGuard<'_, VecDeque<WorkerConnection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 
     /// This needs no timer, because health checks come here several times a second.
@@ -346,7 +346,7 @@ impl ConnectionPool {
     }
 
     fn abandoned(&self) -> MutexGuard<'_, JoinSet<bool>> {
-        self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
+        self.abandoned.lock()
     }
 
     /// Fails with `overloaded` while the worker has abandoned requests. Call it if the worker is also too busy for its

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,6 +12,7 @@ use futures::future::join_all;
 use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Builder;
 use hyper::{Response, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::sync::{RwLock, Semaphore};
 
@@ -115,7 +116,7 @@ impl WorkerService {
     }
 
     fn partitions(&self) -> MutexGuard<'_, WorkerPartitions> {
-        self.partitions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.partitions.lock()
     }
 
     /// Whether the worker may act for the partition with this fencing token.

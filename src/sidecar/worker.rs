@@ -6,7 +6,6 @@
 //! A busy worker has failed only if it is silent for longer than its pending requests may take.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +13,7 @@ use http_body_util::Full;
 use hyper::Response;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Builder;
+use parking_lot::Mutex;
 
 use super::contract::{WorkerDescription, WorkerUrl, instance_id, is_close_delimited, not_executed, outcome_unknown};
 use super::instance::{RequestInFlight, WorkerInstance};
@@ -63,7 +63,7 @@ struct Outage {
 pub(super) fn intern(name: String) -> &'static str {
     static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
 
-    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut names = NAMES.lock();
     let name = names.get(name.as_str()).copied().unwrap_or_else(|| name.leak());
     names.insert(name);
 

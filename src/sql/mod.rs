@@ -19,4 +19,3 @@ pub use loader::RowLoader;
 pub(crate) use model::RejectedWrite;
 pub use model::{CheckError, DatabaseError, InvalidIdentifier, RefusedRow, Rows};
 pub use writer::RowWriter;
-

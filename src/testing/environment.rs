@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::clock::SimulatedClock;
 use super::faults::{FaultKind, StoreFaults};
@@ -39,10 +40,6 @@ pub(super) struct WriteConditions {
     fault: Option<FaultKind>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SimEnvironment {
     pub(super) fn new(
         clock: SimulatedClock,
@@ -71,11 +68,11 @@ impl SimEnvironment {
     }
 
     pub(super) fn fault_counts(&self) -> BTreeMap<FaultKind, u64> {
-        locked(&self.fault_counts).clone()
+        self.fault_counts.lock().clone()
     }
 
     pub(super) fn count_fault(&self, kind: FaultKind) {
-        *locked(&self.fault_counts).entry(kind).or_default() += 1;
+        *self.fault_counts.lock().entry(kind).or_default() += 1;
     }
 
     /// Removes a record if it is still at this revision.
@@ -98,11 +95,11 @@ impl SimEnvironment {
         };
 
         self.store.set_faults(watch_faults);
-        *locked(&self.faults) = faults;
+        *self.faults.lock() = faults;
     }
 
     pub(super) fn add_connection(&self, connection: &Arc<StoreConnection>) {
-        let mut connections = locked(&self.connections);
+        let mut connections = self.connections.lock();
         connections.retain(|connection| connection.strong_count() > 0);
         connections.push(Arc::downgrade(connection));
     }
@@ -113,8 +110,7 @@ impl SimEnvironment {
 
     pub(super) fn set_silent(&self, silent: bool) {
         self.silent.store(silent, Ordering::SeqCst);
-        let connections: Vec<Arc<StoreConnection>> =
-            locked(&self.connections).iter().filter_map(Weak::upgrade).collect();
+        let connections: Vec<Arc<StoreConnection>> = self.connections.lock().iter().filter_map(Weak::upgrade).collect();
         connections.iter().for_each(|connection| connection.changed.notify_waiters());
     }
 
@@ -126,7 +122,7 @@ impl SimEnvironment {
 
     /// Picks a random delay for one change to a watch.
     pub(super) fn watch_lag(&self) -> Duration {
-        let max_lag = locked(&self.faults).watch_lag;
+        let max_lag = self.faults.lock().watch_lag;
         let lag = self.random_delay(Duration::ZERO, max_lag);
         if !lag.is_zero() {
             self.count_fault(FaultKind::WatchLagged);
@@ -158,7 +154,7 @@ impl SimEnvironment {
     /// Picks the random delay and fault of a write sent now, and the delay of its response.
     pub(super) fn pick_conditions(&self, connection: &StoreConnection) -> (WriteConditions, Duration) {
         let DelayRange { min, max } = connection.delay();
-        let faults = locked(&self.faults).clone();
+        let faults = self.faults.lock().clone();
         let probabilities = [
             (FaultKind::WriteLost, faults.write_lost),
             (FaultKind::WriteUnanswered, faults.write_unanswered),

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::builder::{TestNode, TestRingBuilder, node_name};
 use super::clock::SimulatedClock;
@@ -194,11 +195,11 @@ impl TestRing {
     }
 
     fn records(&self) -> MutexGuard<'_, settle::RecordCache> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock()
     }
 
     fn next_process_number(&self, name: &NodeName) -> u32 {
-        let mut process_counts = self.process_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut process_counts = self.process_counts.lock();
         let number = process_counts.entry(name.clone()).or_default();
         *number += 1;
 
@@ -206,7 +207,7 @@ impl TestRing {
     }
 
     pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<NodeName, TestMember>> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.members.lock()
     }
 
     pub(super) fn with_member<T>(&self, name: &str, action: impl FnOnce(&mut TestMember) -> T) -> T {
@@ -493,16 +494,16 @@ impl TestRing {
     }
 
     pub(super) fn outage(&self) -> Link {
-        *self.outage.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.outage.lock()
     }
 
     pub(super) fn record_outage(&self, link: Link) {
-        *self.outage.lock().unwrap_or_else(PoisonError::into_inner) = link;
+        *self.outage.lock() = link;
     }
 
     /// The names of all nodes ever added.
     pub(super) fn all_names(&self) -> Vec<NodeName> {
-        self.process_counts.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
+        self.process_counts.lock().keys().cloned().collect()
     }
 
     /// The names of nodes that are running, or appear in a claim or the plan.
@@ -573,7 +574,7 @@ impl Caller for AnyNode {
 }
 
 fn participating_node(members: &TestMembers) -> Box<dyn Caller> {
-    let members = members.lock().unwrap_or_else(PoisonError::into_inner);
+    let members = members.lock();
     let member = members.values().find(|member| member.is_participating());
     let member = member.unwrap_or_else(|| panic!("cannot make the call: the ring has no participating node"));
 

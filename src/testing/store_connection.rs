@@ -3,11 +3,12 @@
 //! A write in flight is independent of its sender, and may arrive after the sender has crashed. Delays come from the
 //! ring's seed, so different seeds order concurrent writes differently.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use super::clock::SimulatedClock;
@@ -65,7 +66,7 @@ impl StoreConnection {
     }
 
     fn state(&self) -> MutexGuard<'_, StoreConnectionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn link(&self) -> Link {

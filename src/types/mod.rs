@@ -72,4 +72,3 @@ pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;
 pub use version::{Version, VersionError};
-

@@ -2,9 +2,10 @@
 //!
 //! Production uses the operating system's entropy. [`RandomSource::seeded`] yields the same sequence on every run.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
@@ -49,7 +50,7 @@ impl RandomSource {
     /// A random `u64`.
     pub fn number(&self) -> u64 {
         match &self.seeded {
-            Some(seeded) => locked(seeded).random(),
+            Some(seeded) => seeded.lock().random(),
             None => rand::random(),
         }
     }
@@ -58,7 +59,7 @@ impl RandomSource {
     pub fn up_to(&self, max: u64) -> u64 {
         match &self.seeded {
             _ if max == 0 => 0,
-            Some(seeded) => locked(seeded).random_range(0..=max),
+            Some(seeded) => seeded.lock().random_range(0..=max),
             None => rand::random_range(0..=max),
         }
     }
@@ -68,7 +69,7 @@ impl RandomSource {
         let probability = probability.min(1.0);
         match &self.seeded {
             _ if probability <= 0.0 => false,
-            Some(seeded) => locked(seeded).random_bool(probability),
+            Some(seeded) => seeded.lock().random_bool(probability),
             None => rand::random_bool(probability),
         }
     }
@@ -76,7 +77,7 @@ impl RandomSource {
     /// A random duration between half and all of `pause`, so that waiters do not all retry at once.
     pub fn jittered(&self, pause: Duration) -> Duration {
         let factor = match &self.seeded {
-            Some(seeded) => locked(seeded).random_range(0.5..1.0),
+            Some(seeded) => seeded.lock().random_range(0.5..1.0),
             None => rand::random_range(0.5..1.0),
         };
 
@@ -88,10 +89,6 @@ impl RandomSource {
         let high = u128::from(self.number()) << 64;
         uuid::Builder::from_random_bytes((high | u128::from(self.number())).to_be_bytes()).into_uuid()
     }
-}
-
-fn locked(seeded: &Mutex<SmallRng>) -> MutexGuard<'_, SmallRng> {
-    seeded.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Rate limiting for log lines that clients can trigger arbitrarily often.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::Time;
 
@@ -28,7 +29,7 @@ impl Throttle {
     /// Returns `None` if this event is suppressed. Otherwise returns the number suppressed since the last allowed
     /// event.
     pub fn pass(&self, now: Time) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.last_allowed_at.is_some_and(|at| now.since(at) < self.interval) {
             state.suppressed += 1;
             return None;

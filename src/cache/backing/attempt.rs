@@ -3,8 +3,8 @@
 //! A write that the database rejects is evicted from the cache, so that the two agree again. A row that the database
 //! cannot write yet is held while other keys go ahead: see `batching`.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -294,7 +294,7 @@ impl FlushAttempt<'_> {
                 if held_for >= MAX_BACKOFF {
                     let reason = format!("key '{}': {reason}", String::from_utf8_lossy(&write.key));
                     self.warn_delayed(&reason);
-                    *self.source.long_hold.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, reason));
+                    *self.source.long_hold.lock() = Some((now, reason));
                 }
 
                 return Ok(());

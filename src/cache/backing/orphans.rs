@@ -10,10 +10,10 @@
 //! may be the row that others need. So superseded writes have their own search, and are rejected first.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::batching::{Hurry, MIN_BACKOFF};
@@ -62,7 +62,7 @@ impl Orphans {
     /// Whether a write that has been overdue since `deadline` is known to be an orphan. If not, requests a poll.
     pub(super) fn is_orphan(&self, deadline: Time, is_superseded: bool) -> bool {
         let searches = self.searches(is_superseded);
-        let is_orphan = Some(deadline) <= *searches.standstill_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_orphan = Some(deadline) <= *searches.standstill_at.lock();
         if !is_orphan {
             searches.wanted.notify_one();
         }
@@ -71,7 +71,7 @@ impl Orphans {
     }
 
     pub(super) fn last_hurry(&self) -> Option<Hurry> {
-        *self.last_hurry.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_hurry.lock()
     }
 
     /// Shortens the back-off of the node's writes that need another row. The more keys are held, the longer each waits.
@@ -89,7 +89,7 @@ impl Orphans {
 
         let min_pause = HURRIED_ATTEMPT_INTERVAL.saturating_mul(u32::try_from(held_keys).unwrap_or(u32::MAX));
         let hurry = Hurry { at: now, min_pause: min_pause.max(MIN_BACKOFF) };
-        *self.last_hurry.lock().unwrap_or_else(PoisonError::into_inner) = Some(hurry);
+        *self.last_hurry.lock() = Some(hurry);
         self.hurried.notify_waiters();
     }
 
@@ -136,7 +136,7 @@ impl Orphans {
                 && detector.is_standstill(&backlogs, sent_at, store.now())
                 && (is_superseded || !backlogs.iter().any(|backlog| backlog.has_superseded))
             {
-                *searches.standstill_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(began_at);
+                *searches.standstill_at.lock() = Some(began_at);
                 return self.hurry(store);
             }
 

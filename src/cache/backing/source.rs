@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
@@ -176,12 +176,12 @@ impl BackingSource {
     }
 
     pub(super) fn last_error(&self) -> String {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_error.lock().clone()
     }
 
     /// Starts the back-off period at `now`, and wakes the loads that can fall back on a stale entry.
     pub(super) fn record_failure(&self, now: Time, reason: &str) {
-        reason.clone_into(&mut self.last_error.lock().unwrap_or_else(PoisonError::into_inner));
+        reason.clone_into(&mut self.last_error.lock());
         self.failing_until_ns.store((now + BACKOFF_AFTER_ERROR).as_nanos(), Ordering::Relaxed);
         self.on_failure.notify_waiters();
     }
@@ -299,8 +299,8 @@ impl BackingSource {
         )
     }
 
-    fn queue(&self) -> std::sync::MutexGuard<'_, VecDeque<QueuedLoad>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queue(&self) -> parking_lot::MutexGuard<'_, VecDeque<QueuedLoad>> {
+        self.queue.lock()
     }
 }
 

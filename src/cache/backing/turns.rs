@@ -6,11 +6,12 @@
 //! `Turns::join`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::settled::check_until;
@@ -82,7 +83,7 @@ pub(in crate::cache) struct Turns {
 
 impl Turns {
     fn queues(&self) -> MutexGuard<'_, HashMap<Box<[u8]>, Arc<TurnQueue>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock()
     }
 
     /// Returns a guard if this request has its key's turn.

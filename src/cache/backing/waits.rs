@@ -1,8 +1,8 @@
 //! Makes new writes (backpressure), write-through callers and handoffs wait for pending writes.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,7 +56,7 @@ impl FlushHandler<'_> {
 
             if pending_bytes > 0 && source.last_write_failed.load(Ordering::Relaxed) {
                 Some(format!("{}: {}", backlog(), source.last_error()))
-            } else if let Some((at, reason)) = &*source.long_hold.lock().unwrap_or_else(PoisonError::into_inner)
+            } else if let Some((at, reason)) = &*source.long_hold.lock()
                 && pending_bytes > 0
                 && self.store.now().since(*at) < 3 * MAX_BACKOFF
             {

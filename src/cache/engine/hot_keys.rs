@@ -1,11 +1,11 @@
 //! Hot key detection: estimates this node's most requested keys from a sample of requests, in bounded memory.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use heavykeeper::CuckooTopK;
+use parking_lot::Mutex;
 
 use crate::types::{PartitionId, SharedSort, Striped, Time};
 
@@ -67,7 +67,7 @@ impl HotKeys {
 
     #[inline(never)]
     fn record_sample(&self, partition: PartitionId, key: &[u8], now: Time) {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock();
         windows.rotate(now);
 
         let new_sketch = || Sketch::with_seed(KEYS_MAX, SKETCH_WIDTH, SKETCH_DEPTH, SKETCH_DECAY, 0);
@@ -78,7 +78,7 @@ impl HotKeys {
 
     /// A partition's most requested keys, with their requests per second.
     pub(super) fn for_partition(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock();
         windows.rotate(now);
 
         let hot = windows.rates.iter().filter(|rate| rate.partition == partition);
@@ -92,7 +92,7 @@ impl HotKeys {
 
     /// The most requested keys with their requests per second, highest first.
     pub(in crate::cache) fn hottest_keys(&self, now: Time) -> Vec<(String, u64)> {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock();
         windows.rotate(now);
 
         let hottest = windows.rates.iter().take(REPORTED_KEYS_MAX);

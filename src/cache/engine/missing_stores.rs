@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 use crate::cache::protocol::command::Command;
 use crate::cache::protocol::store_labels::StoreAccess;
@@ -48,7 +49,7 @@ impl MissingStores {
             is_any_missing = true;
         }
 
-        *self.by_prefix.write().unwrap_or_else(PoisonError::into_inner) = by_prefix;
+        *self.by_prefix.write() = by_prefix;
         self.is_any_missing.store(is_any_missing, Ordering::Relaxed);
     }
 
@@ -67,7 +68,7 @@ impl MissingStores {
     /// Rejects a command that needs a database which this node lacks.
     #[cold]
     pub(super) fn check(&self, key: &[u8], command: &Command<'_>, is_cached: bool) -> Result<(), ServiceError> {
-        let by_prefix = self.by_prefix.read().unwrap_or_else(PoisonError::into_inner);
+        let by_prefix = self.by_prefix.read();
         // Of the prefixes of one key, the longest sorts last.
         let Some((prefix, missing)) = by_prefix.iter().rfind(|(prefix, _)| key.starts_with(prefix)) else {
             return Ok(());

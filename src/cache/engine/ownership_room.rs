@@ -5,7 +5,6 @@
 //! includes its request IDs, which are never evicted.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use super::store::CacheStore;
@@ -38,7 +37,7 @@ impl CacheStore {
         if has_room {
             budget.expect(id, bytes, now + within);
         } else {
-            *self.last_decline.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, bytes));
+            *self.last_decline.lock() = Some((now, bytes));
         }
 
         has_room
@@ -89,7 +88,7 @@ impl CacheStore {
     }
 
     pub(in crate::cache) fn usage(&self) -> MemoryUsage {
-        let last_decline = *self.last_decline.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_decline = *self.last_decline.lock();
         let recent_decline = last_decline.filter(|(at, _)| self.now().since(*at) < DECLINE_REPORTED_FOR);
 
         let mut usage = MemoryUsage {

@@ -4,11 +4,12 @@
 //!
 //! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "testing")]
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::context::CommandContext;
 use super::feed::ChangeFeed;
@@ -201,7 +202,7 @@ impl CacheStore {
     /// the last call stopped. Also releases memory that partitions no longer need.
     pub(in crate::cache) fn sweep(&self, now: Time, max_deadlines: usize) -> SweepCounts {
         let mut swept = SweepCounts::default();
-        let last = *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.swept_last.lock();
         let partitions = self.partitions();
         let (earlier, later) = partitions.split_at(partitions.partition_point(|partition| Some(partition.id) <= last));
 
@@ -225,7 +226,7 @@ impl CacheStore {
             data.recent_writes.expire(now);
             drop(data);
             self.release_unused(partition, now);
-            *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner) = Some(partition.id);
+            *self.swept_last.lock() = Some(partition.id);
 
             if swept.examined >= max_deadlines {
                 break;
@@ -275,7 +276,7 @@ impl CacheStore {
     pub(super) fn install(&self, id: PartitionId, role: PartitionRole) -> Arc<Partition> {
         self.discard(id);
         let partition = Arc::new(Partition::new(id, role, self.rng.number(), self.clock.now(), &self.pending_writes));
-        let recalled = self.recalled_usage.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let recalled = self.recalled_usage.lock().clone();
         let max_caller_ids = self.caller_ids().partition_max_records();
         let feed = Arc::clone(&self.feed);
 
@@ -310,15 +311,15 @@ impl CacheStore {
             partition.write().map.recall_usage(record.clone());
         }
 
-        *self.recalled_usage.lock().unwrap_or_else(PoisonError::into_inner) = record;
+        *self.recalled_usage.lock() = record;
     }
 
     pub(super) fn budget(&self) -> MutexGuard<'_, MemoryBudget> {
-        self.budget.lock().unwrap_or_else(PoisonError::into_inner)
+        self.budget.lock()
     }
 
     pub(in crate::cache) fn caller_ids(&self) -> MutexGuard<'_, CallerIdShare> {
-        self.caller_ids.lock().unwrap_or_else(PoisonError::into_inner)
+        self.caller_ids.lock()
     }
 
     /// Removes a bounded number of invalidated entries.

@@ -10,11 +10,12 @@
 //! - the entries themselves, for the summaries that differ.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join_all, join3};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -88,7 +89,7 @@ impl RepairHandler<'_> {
 
         // The mutex lets the loops share a callback that is not `Sync`.
         let replicas = Mutex::new(replicas);
-        let replicas = || replicas.lock().unwrap_or_else(PoisonError::into_inner)();
+        let replicas = || replicas.lock()();
         let retaining = retention::run(self.store, &client, replicas);
 
         join3(self.compare_replicas(&client, replicas), self.refill_promptly(&client, replicas), retaining).await;

@@ -1,8 +1,10 @@
 //! Caches the sorted entries of a paginated listing between its pages.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::cache::model::hashing::KeyDigest;
 use crate::service::Grant;
@@ -32,7 +34,7 @@ pub(in crate::cache) struct ListingCache(Mutex<VecDeque<CachedListing>>);
 
 impl ListingCache {
     pub(in crate::cache) fn find(&self, id: u64, grant: &Grant, now: Time) -> Option<ListingEntries> {
-        let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listings = self.0.lock();
         listings.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
 
         let listing = listings
@@ -44,7 +46,7 @@ impl ListingCache {
     }
 
     pub(in crate::cache) fn insert(&self, listing: CachedListing) {
-        let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listings = self.0.lock();
         listings.push_back(listing);
 
         if listings.len() > MAX_CACHED_LISTINGS {
@@ -54,7 +56,7 @@ impl ListingCache {
 
     /// Drops idle listings.
     pub(in crate::cache) fn expire(&self, now: Time) {
-        let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listings = self.0.lock();
         listings.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
     }
 }

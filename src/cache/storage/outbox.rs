@@ -12,9 +12,10 @@
 //! and has its own queue and watermark. Start at `Outbox`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -53,19 +54,19 @@ impl PendingWrites {
     }
 
     fn prefix_counter(&self, prefix: &[u8]) -> Arc<AtomicU64> {
-        let mut counters = self.by_prefix.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = self.by_prefix.lock();
         Arc::clone(counters.entry(prefix.into()).or_default())
     }
 
     pub(in crate::cache) fn schedule_flush(&self, partition: PartitionId) {
-        self.scheduled.lock().unwrap_or_else(PoisonError::into_inner).insert(partition);
+        self.scheduled.lock().insert(partition);
         self.flush_wanted.notify_one();
     }
 
     /// Waits until some partitions have writes to flush, and takes them.
     pub(in crate::cache) async fn take_scheduled(&self) -> BTreeSet<PartitionId> {
         loop {
-            let scheduled = std::mem::take(&mut *self.scheduled.lock().unwrap_or_else(PoisonError::into_inner));
+            let scheduled = std::mem::take(&mut *self.scheduled.lock());
             if !scheduled.is_empty() {
                 return scheduled;
             }

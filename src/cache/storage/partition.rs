@@ -4,10 +4,11 @@
 //! checks under the lock that the node still serves the partition at the command's epoch (`ensure_serving`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::bounded_map::BoundedMap;
 use super::budget::EvictionBounds;
@@ -349,16 +350,16 @@ impl Partition {
     }
 
     pub(in crate::cache) fn read(&self) -> RwLockReadGuard<'_, PartitionData> {
-        self.data.read().unwrap_or_else(PoisonError::into_inner)
+        self.data.read()
     }
 
     /// `None` if the lock is not free at once.
     pub(super) fn try_read(&self) -> Option<RwLockReadGuard<'_, PartitionData>> {
-        self.data.try_read().ok()
+        self.data.try_read()
     }
 
     pub(in crate::cache) fn write(&self) -> RwLockWriteGuard<'_, PartitionData> {
-        self.data.write().unwrap_or_else(PoisonError::into_inner)
+        self.data.write()
     }
 }
 

@@ -1,7 +1,9 @@
 //! Looks up local partitions by ID. The table is striped to avoid a global lock.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
 
 use super::partition::Partition;
 use crate::types::{PartitionId, Striped};
@@ -15,20 +17,20 @@ pub(in crate::cache) struct PartitionTable {
 
 impl PartitionTable {
     pub(in crate::cache) fn get(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        self.stripes.at(id.index()).read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.stripes.at(id.index()).read().get(&id).cloned()
     }
 
     pub(in crate::cache) fn insert(&self, partition: Arc<Partition>) {
         let id = partition.id;
-        let mut sorted = self.sorted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sorted = self.sorted.lock();
 
         *sorted = None;
-        self.stripes.at(id.index()).write().unwrap_or_else(PoisonError::into_inner).insert(id, partition);
+        self.stripes.at(id.index()).write().insert(id, partition);
     }
 
     pub(in crate::cache) fn remove(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        let mut sorted = self.sorted.lock().unwrap_or_else(PoisonError::into_inner);
-        let removed = self.stripes.at(id.index()).write().unwrap_or_else(PoisonError::into_inner).remove(&id)?;
+        let mut sorted = self.sorted.lock();
+        let removed = self.stripes.at(id.index()).write().remove(&id)?;
 
         *sorted = None;
         Some(removed)
@@ -36,14 +38,14 @@ impl PartitionTable {
 
     /// All partitions, sorted by ID.
     pub(in crate::cache) fn all(&self) -> Arc<[Arc<Partition>]> {
-        let mut sorted = self.sorted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sorted = self.sorted.lock();
         Arc::clone(sorted.get_or_insert_with(|| self.list()))
     }
 
     fn list(&self) -> Arc<[Arc<Partition>]> {
         let mut partitions = Vec::new();
         for stripe in self.stripes.iter() {
-            partitions.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());
+            partitions.extend(stripe.read().values().cloned());
         }
 
         partitions.sort_unstable_by_key(|partition| partition.id);

@@ -1,8 +1,7 @@
 //! Tests of the client against a service, through a fake caller that can substitute responses.
 
-use std::sync::Mutex;
-
 use async_trait::async_trait;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::cache::{CacheClient, CacheEntry, ContentType, EntryInfo, Limits, NewEntry};
@@ -19,14 +18,14 @@ pub(super) struct DirectCaller {
 impl DirectCaller {
     /// The number of calls so far.
     pub(super) fn call_count(&self) -> usize {
-        self.calls.lock().unwrap().len()
+        self.calls.lock().len()
     }
 }
 
 #[async_trait]
 impl Caller for DirectCaller {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
-        self.calls.lock().unwrap().push((operation.to_owned(), timeout));
+        self.calls.lock().push((operation.to_owned(), timeout));
         let grant = grant(4, 9);
         let response = self.node.cache.handle(&grant, request(operation, &key, payload, Form::Native)).await?;
         let payload = self.substitute.clone().unwrap_or(response);
@@ -68,7 +67,7 @@ async fn responses_are_typed_and_carry_node_version_and_remaining_ttl() {
     let read = Duration::from_secs(5);
     let write = Duration::from_secs(5);
     let expected = [("get", read), ("set", write), ("get", read), ("delete", write)];
-    let calls = caller.calls.lock().unwrap().clone();
+    let calls = caller.calls.lock().clone();
     assert_eq!(calls, expected.map(|(operation, timeout)| (operation.to_owned(), timeout)));
 }
 
@@ -127,7 +126,7 @@ async fn a_request_over_a_limit_is_rejected_before_it_is_sent() {
         assert_eq!(error.code(), code, "{error}");
     }
 
-    assert!(caller.calls.lock().unwrap().is_empty());
+    assert!(caller.calls.lock().is_empty());
 }
 
 #[tokio::test]

@@ -1,8 +1,7 @@
 //! Tests of a near cache in front of one owner, on a manual clock.
 
-use std::sync::Mutex;
-
 use async_trait::async_trait;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::cache::{BackingStore, CacheClient, GetReply, Limits, Loader, NewEntry, Selection};
@@ -26,9 +25,9 @@ struct FakeOwner {
 #[async_trait]
 impl Caller for FakeOwner {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, _: Duration) -> Result<Reply, CallError> {
-        let delay = *self.request_delay.lock().unwrap();
+        let delay = *self.request_delay.lock();
         tokio::time::sleep(delay).await;
-        self.calls.lock().unwrap().push(operation.to_owned());
+        self.calls.lock().push(operation.to_owned());
 
         let grant = grant(0, 9);
         let payload = self.node.cache.handle(&grant, request(operation, &key, payload, Form::Native)).await?;
@@ -49,7 +48,7 @@ impl Caller for FakeOwner {
             replies.push(self.call(key, &operation, payload, timeout).await);
         }
 
-        let delay = *self.response_delay.lock().unwrap();
+        let delay = *self.response_delay.lock();
         tokio::time::sleep(delay).await;
         replies
     }
@@ -99,7 +98,7 @@ impl TwoClients {
 
     /// Number of `get` calls that reached the owner since the last call to this method.
     fn take_owner_reads(&self) -> usize {
-        std::mem::take(&mut *self.owner.calls.lock().unwrap()).iter().filter(|operation| *operation == "get").count()
+        std::mem::take(&mut *self.owner.calls.lock()).iter().filter(|operation| *operation == "get").count()
     }
 
     async fn read(&self) -> Option<Vec<u8>> {
@@ -182,7 +181,7 @@ async fn a_read_is_never_older_than_an_earlier_read_or_notification() {
 async fn concurrent_misses_send_one_read_to_the_owner() {
     let clients = TwoClients::with_cached_key().await;
     clients.near.set(KEY, json("2"), None).await.unwrap();
-    *clients.owner.request_delay.lock().unwrap() = Duration::from_millis(5);
+    *clients.owner.request_delay.lock() = Duration::from_millis(5);
 
     let all = futures::future::join_all((0..100).map(|_| clients.read())).await;
     assert!(all.iter().all(|value| value.as_deref() == Some(b"2")));
@@ -192,7 +191,7 @@ async fn concurrent_misses_send_one_read_to_the_owner() {
 #[tokio::test(start_paused = true)]
 async fn a_key_in_use_is_refreshed_in_the_background() {
     let clients = TwoClients::with_cached_key().await;
-    *clients.owner.request_delay.lock().unwrap() = Duration::from_millis(100);
+    *clients.owner.request_delay.lock() = Duration::from_millis(100);
 
     for _ in 0..300 {
         let started = clients.owner.node.clock.now();
@@ -226,10 +225,10 @@ async fn a_cached_entry_ages_and_expires_on_time() {
 /// staleness that the cached read then reports.
 async fn reported_staleness_after_overwrite(poll_delay: Duration) -> Duration {
     let clients = TwoClients::with_cached_key().await;
-    *clients.owner.response_delay.lock().unwrap() = poll_delay;
-    clients.owner.calls.lock().unwrap().clear();
+    *clients.owner.response_delay.lock() = poll_delay;
+    clients.owner.calls.lock().clear();
 
-    while clients.owner.calls.lock().unwrap().is_empty() {
+    while clients.owner.calls.lock().is_empty() {
         clients.advance(Duration::from_millis(10)).await;
     }
 
@@ -280,9 +279,9 @@ async fn the_size_limit_holds_and_polling_stops_without_reads() {
     assert!(stats.entries > 20 && stats.bytes <= 64 << 10, "{stats:?}");
 
     clients.advance(Duration::from_secs(12)).await;
-    clients.owner.calls.lock().unwrap().clear();
+    clients.owner.calls.lock().clear();
     clients.advance(Duration::from_secs(5)).await;
-    assert_eq!(clients.owner.calls.lock().unwrap().len(), 0);
+    assert_eq!(clients.owner.calls.lock().len(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,10 +1,9 @@
 //! Tests of replicas following their owner and taking over, and of consistency levels that are rejected, awaited or not
 //! reached.
 
-use std::sync::Mutex;
-
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 
@@ -32,7 +31,7 @@ impl FakeChangeLog {
     }
 
     pub(super) fn take(&self) -> Vec<ReplicatedChange> {
-        std::mem::take(&mut *self.changes.lock().unwrap())
+        std::mem::take(&mut *self.changes.lock())
     }
 
     pub(super) fn commit(&self, version: Version) {
@@ -42,11 +41,11 @@ impl FakeChangeLog {
 
 impl ChangeLog for FakeChangeLog {
     fn append(&self, change: ReplicatedChange) {
-        self.changes.lock().unwrap().push(change);
+        self.changes.lock().push(change);
     }
 
     fn copies(&self) -> ReplicationState {
-        *self.state.lock().unwrap()
+        *self.state.lock()
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {

@@ -5,8 +5,9 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::cli::common::exit::{CliError, Code};
@@ -142,7 +143,7 @@ impl ExportFile {
 
         let writer = Arc::clone(&self.writer);
         let write = move || {
-            let mut writer = writer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut writer = writer.lock();
             let mut buffered = io::BufWriter::with_capacity(BUFFER_BYTES, &mut *writer);
 
             io::copy(&mut lines, &mut buffered)?;

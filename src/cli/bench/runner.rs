@@ -4,11 +4,12 @@
 //! Otherwise one slow response would hide all the requests that should have been sent meanwhile (coordinated omission).
 #![allow(clippy::disallowed_methods)] // Benchmark timing does not affect the ring's decisions.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{self, TryStreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
@@ -72,7 +73,7 @@ struct BenchRun {
 
 impl BenchRun {
     fn measurements(&self) -> MutexGuard<'_, Measurements> {
-        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
+        self.measurements.lock()
     }
 }
 

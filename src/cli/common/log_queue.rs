@@ -1,9 +1,11 @@
 //! A bounded queue of log lines, written by a thread of its own, so that a blocked stderr cannot stop a node.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::metrics::traffic::DROPPED_LOG_LINES;
 
@@ -44,14 +46,14 @@ impl LogQueue {
     }
 
     fn lines(&self) -> MutexGuard<'_, QueuedLines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lines.lock()
     }
 
     fn run(&self, mut output: impl Write, report_dropped: impl Fn(u64)) {
         loop {
             let (bytes, dropped) = {
-                let waited = self.added.wait_while(self.lines(), |lines| lines.bytes.is_empty());
-                let mut lines = waited.unwrap_or_else(PoisonError::into_inner);
+                let mut lines = self.lines();
+                self.added.wait_while(&mut lines, |lines| lines.bytes.is_empty());
                 lines.is_writing = true;
 
                 (std::mem::take(&mut lines.bytes), std::mem::take(&mut lines.dropped))
@@ -88,7 +90,7 @@ impl LogQueue {
     /// Waits up to `timeout` for the queued lines to be written.
     pub(super) fn wait_until_written(&self, timeout: Duration) {
         let is_pending = |lines: &mut QueuedLines| lines.is_writing || !lines.bytes.is_empty();
-        drop(self.written.wait_timeout_while(self.lines(), timeout, is_pending));
+        self.written.wait_while_for(&mut self.lines(), is_pending, timeout);
     }
 }
 

@@ -281,9 +281,10 @@ impl Table {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(in crate::cli) mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use anstyle::AnsiColor;
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -293,7 +294,7 @@ pub(in crate::cli) mod tests {
 
     impl CapturedOutput {
         pub(in crate::cli) fn text(&self) -> String {
-            String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+            String::from_utf8(self.0.lock().clone()).unwrap()
         }
 
         /// An output that writes here.
@@ -312,7 +313,7 @@ pub(in crate::cli) mod tests {
 
     impl Write for CapturedOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
+            self.0.lock().write(bytes)
         }
 
         fn flush(&mut self) -> io::Result<()> {

@@ -14,11 +14,12 @@ mod server_change;
 mod startup;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_nats::Client;
 use async_nats::jetstream::Context;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -238,7 +239,7 @@ impl Connection {
 
     /// Runs `task` until the connection is dropped.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(task.boxed());
+        self.inner.tasks.lock().spawn(task.boxed());
     }
 
     /// Version of the connected server.
@@ -320,12 +321,12 @@ impl Connection {
     }
 
     pub(crate) fn record_departure(&self, description: String) {
-        *self.inner.departure.lock().unwrap_or_else(PoisonError::into_inner) = Some((description, Instant::now()));
+        *self.inner.departure.lock() = Some((description, Instant::now()));
     }
 
     /// Describes why the connection left a faulty server, if it did so within this time.
     pub(crate) fn departure_within(&self, max_age: Duration) -> Option<String> {
-        let (description, at) = self.inner.departure.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let (description, at) = self.inner.departure.lock().clone()?;
         (at.elapsed() < max_age).then_some(description)
     }
 

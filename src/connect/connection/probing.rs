@@ -1,7 +1,6 @@
 //! Sends probes through a connection, and through the other servers that it could use.
 
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::HeaderMap;
@@ -9,6 +8,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Connection;
@@ -179,7 +179,7 @@ async fn send_scouts<F>(scouts: Vec<F>, last_full_at: &Mutex<Option<Instant>>) -
 where
     F: Future<Output = Result<ScoutReport, ScoutFailure>>,
 {
-    let last_full_at = || last_full_at.lock().unwrap_or_else(PoisonError::into_inner);
+    let last_full_at = || last_full_at.lock();
     let is_near_limit = last_full_at().is_some_and(|at| at.elapsed() < FULL_MEMORY);
 
     let mut results = Vec::new();

@@ -4,11 +4,12 @@
 //! permissions violation would otherwise appear only as a timeout.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_nats::{ConnectOptions, Event};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -139,8 +140,7 @@ impl ConnectionEvents {
 
                 // Other subjects may be reply subjects, which clients choose.
                 if let Some(subject) = denied_publish(&error).filter(|name| name.split('.').nth(1) == Some("node")) {
-                    *self.denied_publish.lock().unwrap_or_else(PoisonError::into_inner) =
-                        Some((subject.to_owned(), Instant::now()));
+                    *self.denied_publish.lock() = Some((subject.to_owned(), Instant::now()));
                 }
 
                 self.set_last_error(error);
@@ -165,12 +165,12 @@ impl ConnectionEvents {
     }
 
     pub(in crate::connect) fn lost_subscriptions(&self) -> MutexGuard<'_, LostSubscriptions> {
-        self.lost_subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lost_subscriptions.lock()
     }
 
     /// The node subject to which the server has just rejected a publish, if any.
     pub(in crate::connect) fn denied_publish(&self) -> Option<String> {
-        let denied = self.denied_publish.lock().unwrap_or_else(PoisonError::into_inner);
+        let denied = self.denied_publish.lock();
         denied.as_ref().filter(|(_, at)| at.elapsed() < DENIED_PUBLISH_RETENTION).map(|(subject, _)| subject.clone())
     }
 
@@ -202,7 +202,7 @@ impl ConnectionEvents {
     }
 
     fn set_last_error(&self, reason: String) {
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
+        *self.last_error.lock() = Some(reason);
     }
 
     /// Name of the connection, as server monitoring shows it.
@@ -256,7 +256,7 @@ impl ConnectionEvents {
 
     /// The last error reported by the server or the client.
     pub(super) fn last_error(&self) -> Option<String> {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_error.lock().clone()
     }
 
     /// The last error if it is a permissions violation, or else the denial of an inbox. Either leaves requests without
@@ -269,7 +269,7 @@ impl ConnectionEvents {
 
     /// Clears the last error. Called when the connection works again.
     pub(in crate::connect) fn clear_last_error(&self) {
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.last_error.lock() = None;
     }
 }
 

@@ -3,12 +3,13 @@
 //! The client library would try one address at a time, and lose its whole timeout to a host that has vanished. That is
 //! most of a lease.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{ReconnectToServer, Server, ServerAddr};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -48,7 +49,7 @@ impl ServerChoice {
     }
 
     fn history(&self) -> MutexGuard<'_, ChoiceHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
     /// The address of the last connection attempt.

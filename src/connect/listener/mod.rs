@@ -13,11 +13,12 @@ mod age_bound;
 mod subscriptions;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -226,7 +227,7 @@ impl Drop for ListenerSubscription {
 
 impl ListenerShared {
     fn subscriptions(&self) -> MutexGuard<'_, ListenerSubscriptions> {
-        self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.subscriptions.lock()
     }
 
     fn update<T>(&self, update: impl FnOnce(&mut ListenerSubscriptions) -> T) -> T {

@@ -2,12 +2,11 @@
 //!
 //! A `.creds` file is read for every attempt, so that a renewed JWT is used once the server drops the old one.
 
+use async_nats::Auth;
+#[cfg(feature = "nkeys")]
+use parking_lot::Mutex;
 #[cfg(feature = "nkeys")]
 use std::path::{Path, PathBuf};
-#[cfg(feature = "nkeys")]
-use std::sync::{Mutex, PoisonError};
-
-use async_nats::Auth;
 
 use super::{ConnectError, Credentials};
 #[cfg(feature = "nkeys")]
@@ -86,7 +85,7 @@ impl Login {
             #[cfg(feature = "nkeys")]
             Self::CredsFile { file, last_valid, reader } => {
                 let read = tokio::time::timeout(super::REREAD_TIMEOUT, UserJwt::read(file, reader)).await;
-                let mut user = last_valid.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut user = last_valid.lock();
                 match read.unwrap_or_else(|_| Err("timed out".to_owned())) {
                     Ok(current) => *user = current,
                     Err(reason) => tracing::warn!(

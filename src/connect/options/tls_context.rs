@@ -3,7 +3,7 @@
 //! A cluster advertises its servers by IP address, but their certificates usually have only DNS names. A server at an
 //! address that was not configured may therefore present a certificate for any configured DNS name.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_nats::ServerAddr;
 use async_nats::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -13,6 +13,7 @@ use async_nats::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use async_nats::rustls::server::ParsedCertificate;
 use async_nats::rustls::sign::CertifiedKey;
 use async_nats::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{REREAD_TIMEOUT, Tls};
 use crate::host::certificate::{Authorities, read_identity, require_alternative_name};
@@ -103,7 +104,7 @@ impl TlsContext {
     }
 
     fn loaded(&self) -> MutexGuard<'_, Option<Arc<Certificates>>> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.loaded.lock()
     }
 
     fn read_files(&self) -> Result<Arc<Certificates>, String> {

@@ -9,14 +9,15 @@
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use async_nats::{Message, PublishError, Subject};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -198,7 +199,7 @@ pub(super) struct PendingRequests {
 
 impl PendingRequests {
     fn table(&self) -> MutexGuard<'_, PendingTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Reserves a block of tokens and returns the first.

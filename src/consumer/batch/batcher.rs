@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::BATCH_FAILED;
@@ -65,10 +66,6 @@ impl Drop for SentBatch<'_> {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Makes the consumer repeat the message alone, without counting the attempt.
 pub(crate) fn batch_failure(reason: &str) -> ServiceError {
     ServiceError::new(BATCH_FAILED, reason)
@@ -117,7 +114,7 @@ impl Batcher {
         self.size.lock().record_item(item.json.len());
 
         let has_failed =
-            lock(&self.failed_sequences).contains(&item.sequence) && guard::holds(Guard::FailedBatchSplits);
+            self.failed_sequences.lock().contains(&item.sequence) && guard::holds(Guard::FailedBatchSplits);
         if has_failed || item.needs_own_request || item.json.len() >= BATCH_MAX_BYTES {
             return Box::pin(self.acquire_request(patience)).await.map(BatchOutcome::Alone);
         }
@@ -139,10 +136,10 @@ impl Batcher {
     fn join(&self, member: BatchMember) -> Option<Arc<Mutex<OpenBatch>>> {
         let bytes = member.item.json.len() + ",".len();
         let limit = self.size.lock().limit;
-        let mut newest = lock(&self.newest);
+        let mut newest = self.newest.lock();
 
         if let Some(batch) = newest.upgrade() {
-            let mut batch = lock(&batch);
+            let mut batch = batch.lock();
 
             if (1..limit).contains(&batch.members.len()) && batch.bytes + bytes < BATCH_MAX_BYTES {
                 batch.bytes += bytes;
@@ -217,7 +214,7 @@ impl Batcher {
     fn record_failure(&self, members: &[BatchMember]) {
         self.size.lock().record_failure(members.len());
 
-        let mut sequences = lock(&self.failed_sequences);
+        let mut sequences = self.failed_sequences.lock();
         while sequences.len() + members.len() > FAILED_SEQUENCES_MAX {
             sequences.pop_first();
         }
@@ -236,12 +233,12 @@ impl Batcher {
 /// Takes the members, once the attempts that are ready to run have joined.
 async fn close(batch: &Mutex<OpenBatch>) -> Vec<BatchMember> {
     loop {
-        let count = lock(batch).members.len();
+        let count = batch.lock().members.len();
 
         // In a task of its own, because any second poll of this future would end the yield.
         let _ = spawn_boxed(tokio::task::yield_now()).await;
 
-        let members = &mut lock(batch).members;
+        let members = &mut batch.lock().members;
         if members.len() == count {
             return std::mem::take(members);
         }

@@ -3,7 +3,7 @@
 //! The limit starts low. Prompt successes raise it, and a failed batch halves it. A worker that is too slow for its
 //! declared size, or a stream with many poisonous messages, thus gets smaller batches instead of failing all of them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The *weight* of an attempt is its share of a request, in these units. It is also the largest batch.
 pub(in crate::consumer) const REQUEST_WEIGHT: usize = 1000;
@@ -52,7 +52,7 @@ pub(crate) struct SharedBatchSize(Mutex<BatchSize>);
 
 impl SharedBatchSize {
     pub(super) fn lock(&self) -> MutexGuard<'_, BatchSize> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The weight of an attempt that may join a batch. The attempts that run at once then fit in `concurrency`

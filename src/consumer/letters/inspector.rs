@@ -3,9 +3,9 @@
 //! The permissions that release 0.4 needed allow none of these requests, and such a ring must keep working.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use crate::connect::{JetStreamError, PublishAck, Silence, StreamClient};
@@ -29,7 +29,7 @@ pub(super) struct DeniedEndpoints(Mutex<BTreeMap<&'static str, Time>>);
 
 impl DeniedEndpoints {
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, Time>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

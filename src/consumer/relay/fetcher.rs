@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -42,7 +43,7 @@ pub(super) struct FetchedPartition {
 impl FetchedPartition {
     /// Lock it before the partition's progress.
     pub(super) fn cursor(&self) -> MutexGuard<'_, FetchCursor> {
-        self.cursor.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cursor.lock()
     }
 
     pub(super) fn next_position(&self) -> Option<StreamPosition> {
@@ -114,7 +115,7 @@ impl Fetcher {
             cuts: OnceLock::new(),
         });
 
-        let mut partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut partitions = self.partitions.lock();
         partitions.insert(grant.partition, Arc::downgrade(&partition));
         self.has_news.notify_one();
 
@@ -127,7 +128,7 @@ impl Fetcher {
     }
 
     fn active_partitions(&self) -> FetchedPartitions {
-        let partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let partitions = self.partitions.lock();
         let live = partitions.iter().filter_map(|(id, partition)| Some((*id, partition.upgrade()?)));
 
         live.filter(|(_, partition)| partition.cuts.get().is_none() && partition.context.grant.is_current())

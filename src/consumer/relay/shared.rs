@@ -1,8 +1,9 @@
 //! The state that the relay's tasks share, and that of any node in a ring with a relay.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::durable::RelayConsumers;
@@ -159,7 +160,7 @@ impl RelayContext {
     }
 
     pub(super) fn window(&self) -> MutexGuard<'_, RelayWindow> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+        self.window.lock()
     }
 
     /// Queues a request of this node. The receiver fails if the relay ends, or its queue is full.

@@ -6,12 +6,13 @@
 mod watch;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
@@ -21,7 +22,6 @@ use crate::coord::store::{
     CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream,
 };
 use crate::types::guard::{self, Guard};
-
 
 /// Maximum number of writes that [`MemStore::rollback`] can undo.
 const UNDO_MAX: usize = 4096;
@@ -237,7 +237,7 @@ impl MemStore {
     }
 
     fn state(&self) -> MutexGuard<'_, MemStoreState> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.lock()
     }
 
     fn wake(&self) {

@@ -7,9 +7,10 @@
 //! `WatchHub::subscribe`.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::{self, Receiver, Sender};
 use tokio::time::Instant;
 
@@ -120,7 +121,7 @@ impl WatchHub {
 
     fn state(&self, has_expiry: bool) -> MutexGuard<'_, HubState> {
         let state = if has_expiry { &self.with_expiry } else { &self.without_expiry };
-        state.lock().unwrap_or_else(PoisonError::into_inner)
+        state.lock()
     }
 
     fn clients(&self, has_expiry: bool) -> usize {

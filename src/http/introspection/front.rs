@@ -46,7 +46,6 @@ use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
 use crate::types::{NodeName, ReadFrom, RequestTotals};
 
-
 /// The [`NodeView`] of a cache node. See the [module's example](crate::http::front).
 pub struct CacheNodeView {
     /// The node.

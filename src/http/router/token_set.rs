@@ -1,8 +1,9 @@
 //! The named tokens that a node accepts. They can be replaced while it serves.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use crate::http::protocol::rights::{GrantedRights, Principal, Rights};
@@ -35,7 +36,7 @@ impl TokenSet {
     /// Replaces all tokens in one step, and revokes those that were removed or changed. Returns whether anything
     /// changed.
     pub(crate) fn replace(&self, tokens: Vec<NamedToken>) -> bool {
-        let mut active = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut active = self.0.write();
         let by_secret = |token: ActiveToken| (token.secret.clone(), token);
         let mut previous: HashMap<_, _> = std::mem::take(&mut *active).into_iter().map(by_secret).collect();
         let mut has_added = false;
@@ -57,7 +58,7 @@ impl TokenSet {
 
     /// Compares with every token, so that the time does not depend on which one matches.
     pub(super) fn find(&self, secret: &[u8]) -> Option<Principal> {
-        let active = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let active = self.0.read();
         let mut found = None;
 
         for token in active.iter() {

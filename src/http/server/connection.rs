@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::coop::unconstrained;
@@ -283,7 +284,7 @@ impl HttpConnections {
         let closing = &closing;
         let observed = &*activity;
         let detached = &Mutex::new(None);
-        let lock_detached = || detached.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock_detached = || detached.lock();
 
         let service = service_fn(move |request: Request<Incoming>| {
             observed.record_request();

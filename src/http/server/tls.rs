@@ -1,9 +1,10 @@
 //! The node's HTTPS certificate and key, reloaded when their files change.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
@@ -45,7 +46,7 @@ impl TlsFiles {
     }
 
     fn current(&self) -> MutexGuard<'_, LoadedTls> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 
     /// Returns the acceptor for a new connection, reloading the files if they have changed.

@@ -9,10 +9,11 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -497,7 +498,7 @@ impl Executor {
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
         self.spawn_input(async move {
             let result = call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned())).map(|completed| {
-                *summary.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(completed);
+                *summary.lock() = Some(completed);
                 completed.bytes
             });
 
@@ -512,7 +513,7 @@ impl Executor {
         }
 
         let summary = self.transfers.get(&offer.partition).map(|outgoing| Arc::clone(&outgoing.summary));
-        let summary = summary.and_then(|summary| *summary.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        let summary = summary.and_then(|summary| *summary.lock());
         let Offer { partition, epoch, revision, from, replicas } = offer;
 
         let Some(TransferSummary { stream, chunks, created_at, .. }) = summary else {

@@ -3,7 +3,7 @@
 //! Each incarnation is a `Session` with a new state machine. It inherits `CarriedState`, the retained replicas and the
 //! queues of pending service hook calls from the previous one. Start at `NodeRunner::run`.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -273,7 +273,7 @@ impl NodeRunner {
         let loaded = loaded.map_err(DataDirError::Io)?;
         let incarnation_id = loaded.incarnation();
 
-        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+        *self.retained.lock() = loaded;
         RetainedReplicas::free_unusable(&self.retained, &*self.parts.service).await;
         Ok(Some(CarriedState {
             incarnation_id,

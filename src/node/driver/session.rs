@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -240,7 +240,7 @@ impl Session {
             _ => {}
         }
 
-        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = retained;
+        *self.retained.lock() = retained;
     }
 }
 

@@ -3,10 +3,11 @@
 //! A node may hold its lease and yet receive nothing, for example after a permission was removed. It is then not ready,
 //! and raises an alert. Only nodes on real NATS run the probe, because its messages would change simulated runs.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::connect::Connections;
@@ -83,7 +84,7 @@ impl SelfProbe {
     }
 
     fn results(&self) -> MutexGuard<'_, ProbeResults> {
-        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+        self.results.lock()
     }
 
     /// Why the node cannot be reached although it is connected: the server has rejected a subscription to one of the

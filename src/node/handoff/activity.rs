@@ -1,7 +1,9 @@
 //! Records which outgoing state transfers are advancing, so that a drain can wait for them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::types::{Epoch, PartitionId};
 
@@ -15,10 +17,10 @@ pub(in crate::node) struct TransferActivity(Arc<Mutex<BTreeSet<TransferId>>>);
 impl TransferActivity {
     /// Records that the transfer has begun, has had data acknowledged, or is complete.
     pub(in crate::node) fn record(&self, transfer: TransferId) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(transfer);
+        self.0.lock().insert(transfer);
     }
 
     pub(in crate::node) fn take(&self) -> BTreeSet<TransferId> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.lock())
     }
 }

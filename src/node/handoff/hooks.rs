@@ -5,10 +5,11 @@
 //! the state machine, which enforces the timeouts.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{Shared, join_all};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -56,7 +57,7 @@ impl Hooks {
     ) -> impl Future<Output = T> + Send + use<T, F> {
         let (done, finished) = oneshot::channel::<()>();
         let finished = finished.shared();
-        let mut last_calls = self.last_calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_calls = self.last_calls.lock();
 
         let earlier: Vec<CallFinished> = partitions
             .iter()
@@ -158,11 +159,11 @@ mod tests {
         let order = Mutex::new(Vec::new());
         let partition_1 = PartitionId::new(1);
         let partition_2 = PartitionId::new(2);
-        let first = hooks.enqueue(&[partition_1, partition_2], async { order.lock().unwrap().push(1) });
-        let second = hooks.enqueue(&[partition_2], async { order.lock().unwrap().push(2) });
+        let first = hooks.enqueue(&[partition_1, partition_2], async { order.lock().push(1) });
+        let second = hooks.enqueue(&[partition_2], async { order.lock().push(2) });
 
         tokio::join!(second, first);
-        assert_eq!(*order.lock().unwrap(), [1, 2]);
+        assert_eq!(*order.lock(), [1, 2]);
     }
 
     #[tokio::test]

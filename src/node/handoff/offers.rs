@@ -4,9 +4,10 @@
 //! operation ID; the reply subject and the transferred state wait here.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::ring::OpId;
 use crate::types::{Epoch, PartitionId, Time};
@@ -53,7 +54,7 @@ pub(in crate::node) struct Offers {
 impl Offers {
     /// Registers an offer and returns its operation ID.
     pub(in crate::node) fn add(&self, offer: PendingOffer) -> OpId {
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.lock();
         table.total_added += 1;
 
         let op = OpId(FIRST_OFFER_OP_ID + table.total_added);
@@ -68,6 +69,6 @@ impl Offers {
 
     /// Removes an offer in order to respond to it.
     pub(in crate::node) fn take(&self, op: OpId) -> Option<PendingOffer> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner).pending.remove(&op)
+        self.table.lock().pending.remove(&op)
     }
 }

@@ -5,10 +5,11 @@
 //! partition. Start at `Staging::insert`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::offers::TransferredState;
@@ -47,8 +48,8 @@ impl Staging {
         Self { clock, max_bytes, stale_after, streams: Mutex::new(HashMap::new()) }
     }
 
-    fn streams(&self) -> std::sync::MutexGuard<'_, HashMap<PartitionId, StagedStream>> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+    fn streams(&self) -> parking_lot::MutexGuard<'_, HashMap<PartitionId, StagedStream>> {
+        self.streams.lock()
     }
 
     /// Buffers a chunk. A new stream replaces the partition's previous one.

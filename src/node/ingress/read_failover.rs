@@ -6,10 +6,11 @@
 //! `Ingress::dispatch_read` in `plain`, which calls `ReadFailover::route_read`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use crate::rpc::server::{Job, Refusal, ResponseTarget, Server, plain_message, respond_plain};
@@ -92,7 +93,7 @@ impl ReadFailover {
     }
 
     fn owners(&self) -> MutexGuard<'_, BTreeMap<NodeId, OwnerProbeState>> {
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner)
+        self.owners.lock()
     }
 
     /// Chooses the route for a read, and tracks the read if it is forwarded.

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -65,14 +66,14 @@ struct SubscriptionGuard {
 
 impl SubscriptionGuard {
     fn new(subscriptions: &Arc<Subscriptions>, subject: &str) -> Self {
-        *locked(&subscriptions.open).entry(subject.to_owned()).or_default() += 1;
+        *subscriptions.open.lock().entry(subject.to_owned()).or_default() += 1;
         Self { subscriptions: Arc::clone(subscriptions), subject: subject.to_owned() }
     }
 }
 
 impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        let mut open = locked(&self.subscriptions.open);
+        let mut open = self.subscriptions.open.lock();
         if let Some(count) = open.get_mut(&self.subject) {
             *count -= 1;
 
@@ -81,10 +82,6 @@ impl Drop for SubscriptionGuard {
             }
         }
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Subscriptions {
@@ -132,7 +129,7 @@ impl Subscriptions {
     /// Subscribes to a plain subject, unless that has been done or the node is leaving.
     fn open_subject(self: &Arc<Self>, subject: String) {
         let signal = UnsubscribeSignal::default();
-        match &mut *locked(&self.plain) {
+        match &mut *self.plain.lock() {
             Some(plain) if plain.iter().all(|(open, _)| *open != subject) => {
                 plain.push((subject.clone(), signal.clone()));
             }
@@ -209,7 +206,7 @@ impl Subscriptions {
     ) -> Result<(), BusError> {
         let signal = UnsubscribeSignal::default();
         {
-            let mut partitions = locked(&self.partitions);
+            let mut partitions = self.partitions.lock();
             if partitions.contains_key(&partition) {
                 return Ok(());
             }
@@ -230,7 +227,7 @@ impl Subscriptions {
                 Ok(())
             }
             Err(error) => {
-                locked(&self.partitions).remove(&partition);
+                self.partitions.lock().remove(&partition);
                 Err(error)
             }
         }
@@ -239,7 +236,7 @@ impl Subscriptions {
     /// Unsubscribes from a partition's subject. Messages are still read and forwarded until the subscription ends.
     /// After a grace period for the new owner's subscription to propagate, no-ops ensure that it does end.
     pub(in crate::node) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
-        let Some(signal) = locked(&self.partitions).remove(&partition) else { return };
+        let Some(signal) = self.partitions.lock().remove(&partition) else { return };
 
         signal.unsubscribe();
         let subscriptions = Arc::clone(self);
@@ -253,8 +250,8 @@ impl Subscriptions {
             // If this node has resubscribed meanwhile, the new subscription stays open and takes a share of the no-ops.
             // Stop once no other subscription remains.
             for _ in 0..NOP_ROUNDS_MAX {
-                let resubscribed = usize::from(locked(&subscriptions.partitions).contains_key(&partition));
-                if locked(&subscriptions.open).get(&subject).is_none_or(|count| *count <= resubscribed) {
+                let resubscribed = usize::from(subscriptions.partitions.lock().contains_key(&partition));
+                if subscriptions.open.lock().get(&subject).is_none_or(|count| *count <= resubscribed) {
                     return;
                 }
 
@@ -276,8 +273,8 @@ impl Subscriptions {
 
     /// Ends all subscriptions, sending no-ops to speed that up.
     pub(in crate::node) async fn unsubscribe_all(&self) {
-        locked(&self.plain).take().into_iter().flatten().for_each(|(_, signal)| signal.unsubscribe());
-        std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|signal| signal.unsubscribe());
+        self.plain.lock().take().into_iter().flatten().for_each(|(_, signal)| signal.unsubscribe());
+        std::mem::take(&mut *self.partitions.lock()).into_values().for_each(|signal| signal.unsubscribe());
 
         let wait_for_end = async {
             let mut pause = Backoff::new(NOP_PAUSE, NOP_PAUSE_MAX);
@@ -286,7 +283,7 @@ impl Subscriptions {
             tokio::time::sleep(pause.delay()).await;
 
             loop {
-                let subjects: Vec<String> = locked(&self.open).keys().cloned().collect();
+                let subjects: Vec<String> = self.open.lock().keys().cloned().collect();
                 if subjects.is_empty() || !self.ingress.bus.is_connected() {
                     return;
                 }

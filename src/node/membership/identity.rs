@@ -7,11 +7,12 @@
 //! A starting node also announces its identity. A node that detects another ring with the same name, for example over a
 //! leaf connection, logs a warning and announces its own.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::replaced_ring;
@@ -60,7 +61,7 @@ impl RingIdentity {
     }
 
     fn shape(&self) -> MutexGuard<'_, RingShape> {
-        self.shape.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shape.lock()
     }
 
     fn encode_meta(&self, next_start: GenerationStart) -> Bytes {

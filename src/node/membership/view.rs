@@ -3,9 +3,10 @@
 
 use std::mem::discriminant;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::node::replication::ReplicaManager;
@@ -29,13 +30,13 @@ impl SharedMachine {
 
     /// Locks the machine for reading. Hold the lock only for one report, and never while waiting.
     pub(in crate::node) fn lock(&self) -> impl Deref<Target = Machine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock()
     }
 
     /// Keeps an input for the next step, in place of an earlier one of its kind. This suits readings that are repeated
     /// and not urgent, because it neither waits nor wakes the event loop.
     pub(in crate::node) fn defer(&self, input: Input) {
-        let mut deferred = self.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deferred = self.deferred.lock();
 
         deferred.retain(|earlier| discriminant(earlier) != discriminant(&input));
         deferred.push(input);
@@ -43,8 +44,8 @@ impl SharedMachine {
 
     /// Runs a step with the deferred inputs, followed by `inputs`. Only the event loop may do this.
     pub(in crate::node) fn step(&self, now: Time, inputs: impl IntoIterator<Item = Input>) -> Vec<Action> {
-        let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-        let deferred = std::mem::take(&mut *self.deferred.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut machine = self.machine.lock();
+        let deferred = std::mem::take(&mut *self.deferred.lock());
 
         machine.handle(now, deferred.into_iter().chain(inputs))
     }

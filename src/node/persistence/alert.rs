@@ -1,7 +1,9 @@
 //! Passes the state of the data directory to the health monitor.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The conditions that are reported as alerts. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -86,6 +88,6 @@ impl PersistenceAlert {
     }
 
     fn conditions(&self) -> MutexGuard<'_, Conditions> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -12,7 +12,7 @@ use super::retained::RetainedReplicas;
 use super::round::CheckpointRound;
 use super::round_schedule::RoundSchedule;
 use super::usage_file;
-use super::wal::{Wal, lock};
+use super::wal::Wal;
 use super::wal_writer::flush_continuously;
 use crate::node::base::{NodeParts, RingShape};
 use crate::types::{Epoch, PartitionId, Time, Version};
@@ -71,7 +71,7 @@ pub(in crate::node) async fn write_checkpoints(
         let shape = shape.clone();
 
         let work = move || {
-            let _round = lock(&wal.checkpoint_round);
+            let _round = wal.checkpoint_round.lock();
 
             let round =
                 CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape, is_last: false };
@@ -132,7 +132,7 @@ impl Wal {
         shape: &RingShape,
         retained: &RetainedReplicas,
     ) -> BTreeSet<PartitionId> {
-        let _round = lock(&self.checkpoint_round);
+        let _round = self.checkpoint_round.lock();
         let position = |partition| {
             let follower = retained.followers.get(&partition)?;
             Some((follower.promised(), follower.at()?))
@@ -160,7 +160,7 @@ impl Wal {
 
     /// Waits for a round of checkpoints that is still running, and syncs the log. Blocks.
     pub(in crate::node) fn close(&self) {
-        let _round = lock(&self.checkpoint_round);
+        let _round = self.checkpoint_round.lock();
         self.sync();
     }
 }

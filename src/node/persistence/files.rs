@@ -7,9 +7,10 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::NamedTempFile;
 
 use super::inventory::{Inventory, Provenance};
@@ -265,7 +266,7 @@ impl DataDir {
     }
 
     fn lock_slot(&self) -> MutexGuard<'_, Arc<File>> {
-        self.lock_file.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock_file.lock()
     }
 
     pub(super) fn lock_file(&self) -> Arc<File> {
@@ -365,11 +366,11 @@ impl DataDir {
 // The inventory.
 impl DataDir {
     pub(super) fn inventory(&self) -> MutexGuard<'_, Inventory> {
-        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inventory.lock()
     }
 
     pub(super) fn folder_for_foreign_files(&self) -> MutexGuard<'_, Option<PathBuf>> {
-        self.folder_for_foreign_files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.folder_for_foreign_files.lock()
     }
 
     /// The paths in the directory that belong in the inventory.

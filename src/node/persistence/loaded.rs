@@ -8,12 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::archive::{Archive, OpenReplicas};
 use super::files::{DataDir, if_present};
-use super::wal::lock;
 use crate::coord::{Claim, ClaimState, Lease, LeaseState};
 use crate::ring::MetadataBackup;
 use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, PartitionId};
@@ -109,7 +109,7 @@ impl LoadedFiles {
     }
 
     pub(in crate::node) fn is_decided(&self) -> bool {
-        lock(&self.verdicts).undecided.is_empty()
+        self.verdicts.lock().undecided.is_empty()
     }
 
     /// Applies the current claims. `replaced_at` returns `None` for a replica that the node still holds. Returns
@@ -120,7 +120,7 @@ impl LoadedFiles {
         claims: &MetadataBackup,
         replaced_at: impl Fn(PartitionId) -> Option<Epoch>,
     ) -> bool {
-        let Verdicts { open, undecided } = &mut *lock(&self.verdicts);
+        let Verdicts { open, undecided } = &mut *self.verdicts.lock();
         let count_before = undecided.len();
         undecided.retain(|partition, descendants| {
             let claim = claims.claim(*partition);
@@ -139,7 +139,7 @@ impl LoadedFiles {
     /// Decides the remaining replicas at once. `saved` are those that are on disk again, as they were loaded or
     /// with later writes. `lost` are the partitions whose latest data could not be saved anywhere.
     pub(in crate::node) fn conclude(&self, saved: impl Fn(PartitionId) -> bool, lost: &BTreeSet<PartitionId>) {
-        let mut verdicts = lock(&self.verdicts);
+        let mut verdicts = self.verdicts.lock();
         let undecided = std::mem::take(&mut verdicts.undecided);
         let Some(open) = &mut verdicts.open else { return };
 
@@ -151,8 +151,8 @@ impl LoadedFiles {
     /// files hold the replicas that were used, which allows removing the archive. Blocks.
     pub(in crate::node) fn update(&self, dir: &DataDir, is_saved_again: bool) -> io::Result<()> {
         // Taken first, so that concurrent updates never record older verdicts over newer ones.
-        let mut archive = lock(&self.archive);
-        let verdicts = lock(&self.verdicts);
+        let mut archive = self.archive.lock();
+        let verdicts = self.verdicts.lock();
         let open = verdicts.open.clone();
         let undecided_count = verdicts.undecided.len();
 

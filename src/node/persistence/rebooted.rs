@@ -5,7 +5,8 @@
 //! instead. The exception is a takeover by a node that has rebooted too, which no better replica has prevented.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::types::guard::{Guard, holds};
 use crate::types::{CollectByInsertion, Epoch, PartitionId};
@@ -23,7 +24,7 @@ pub(in crate::node) struct RebootedReplicas(Mutex<BTreeMap<PartitionId, Rebooted
 
 impl RebootedReplicas {
     fn replicas(&self) -> MutexGuard<'_, BTreeMap<PartitionId, RebootedReplica>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(in crate::node) fn insert(&self, partition: PartitionId) {

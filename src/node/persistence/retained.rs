@@ -7,9 +7,10 @@
 //! generation's epochs start above all earlier ones. Replicas from another ring are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::StreamExt;
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::node::base::RingShape;
@@ -69,21 +70,21 @@ impl RetainedReplicas {
 
     /// Whether the cell holds replicas of this ring.
     pub(in crate::node) fn belongs_to(cell: &RetainedCell, shape: &RingShape) -> bool {
-        cell.lock().unwrap_or_else(PoisonError::into_inner).ring_nonce == Some(shape.nonce)
+        cell.lock().ring_nonce == Some(shape.nonce)
     }
 
     pub(in crate::node) fn versions_in(cell: &RetainedCell) -> BTreeMap<PartitionId, Version> {
-        cell.lock().unwrap_or_else(PoisonError::into_inner).versions()
+        cell.lock().versions()
     }
 
     /// The incarnation whose files the cell holds, if this process resumes it.
     pub(in crate::node) fn saver(cell: &RetainedCell) -> Option<Uuid> {
-        cell.lock().unwrap_or_else(PoisonError::into_inner).incarnation
+        cell.lock().incarnation
     }
 
     /// The partitions without a replica, if the cell holds the files of an incarnation that this process resumes.
     pub(in crate::node) fn missing_from_files(cell: &RetainedCell, shape: &RingShape) -> BTreeSet<PartitionId> {
-        let retained = cell.lock().unwrap_or_else(PoisonError::into_inner);
+        let retained = cell.lock();
         let is_missing = |id: &PartitionId| retained.incarnation.is_some() && !retained.followers.contains_key(id);
         shape.partitions.ids().filter(is_missing).collect()
     }
@@ -96,12 +97,12 @@ impl RetainedReplicas {
 
     /// Empties the cell and returns its content.
     pub(in crate::node) fn take_all(cell: &RetainedCell) -> Self {
-        std::mem::take(&mut *cell.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *cell.lock())
     }
 
     /// Frees the data that cannot be resumed.
     pub(in crate::node) async fn free_unusable(cell: &RetainedCell, service: &dyn Service) {
-        let unusable = std::mem::take(&mut cell.lock().unwrap_or_else(PoisonError::into_inner).unusable);
+        let unusable = std::mem::take(&mut cell.lock().unusable);
         discard(service, unusable).await;
     }
 

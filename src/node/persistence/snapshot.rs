@@ -457,7 +457,9 @@ fn reading_ms(clock: &dyn Clock) -> u64 {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::node::base::replica_bounds;
@@ -475,16 +477,16 @@ mod tests {
         }
 
         fn clear(&self, _: PartitionId) {
-            self.0.lock().unwrap().clear();
+            self.0.lock().clear();
         }
 
         fn copy_chunk(&self, _: PartitionId, chunk: Bytes, _: Duration) -> Result<(), BoxError> {
-            self.0.lock().unwrap().push(chunk);
+            self.0.lock().push(chunk);
             Ok(())
         }
 
         fn copy_chunks(&self, _: PartitionId, _: usize) -> Option<CopyChunks> {
-            Some(Box::new(self.0.lock().unwrap().clone().into_iter().map(Ok)))
+            Some(Box::new(self.0.lock().clone().into_iter().map(Ok)))
         }
     }
 
@@ -520,7 +522,7 @@ mod tests {
             machine: &BootClock,
         };
         reader.read(staged.file.reopen()?, PARTITION)?;
-        Ok(service.0.lock().unwrap().clone())
+        Ok(service.0.lock().clone())
     }
 
     #[tokio::test]

@@ -36,10 +36,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::sync::Notify;
 use uuid::Uuid;
@@ -254,10 +255,6 @@ pub(super) struct WalStart {
     pub(super) changed_since_wall_ms: Option<u64>,
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Appends a record to `buffer`, and returns its size. After an error, the buffer must be discarded.
 fn encode(record: &BorrowedRecord<'_>, buffer: &mut Vec<u8>) -> io::Result<usize> {
     let start = buffer.len();
@@ -274,7 +271,7 @@ fn encode(record: &BorrowedRecord<'_>, buffer: &mut Vec<u8>) -> io::Result<usize
 // Queueing. Nothing here waits for the disk.
 impl Wal {
     pub(super) fn state(&self) -> MutexGuard<'_, WalState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Passes an input to the log's health, and acts on the new state.
@@ -628,7 +625,7 @@ impl Wal {
 
     /// Writes the queued records, without syncing them.
     pub(super) fn flush(&self) {
-        let _flushing = lock(&self.flushing);
+        let _flushing = self.flushing.lock();
         let mut state = self.state();
         let mut queue = std::mem::take(&mut state.queue);
         let ticket = state.ticket;
@@ -670,7 +667,7 @@ impl Wal {
 
     /// Whether the log has exactly the length of what this process has appended.
     pub(super) fn has_written_all_of(&self, log: &LogFile) -> io::Result<bool> {
-        let _flushing = lock(&self.flushing);
+        let _flushing = self.flushing.lock();
 
         // A write that fails may leave a part of its bytes.
         let is_paused = self.state().file.is_none();
@@ -679,7 +676,7 @@ impl Wal {
 
     /// Makes all records so far durable. Returns `false` if the log is paused. Writes continue meanwhile.
     pub(in crate::node) fn sync(&self) -> bool {
-        let _syncing = lock(&self.syncing);
+        let _syncing = self.syncing.lock();
         let mut state = self.state();
         let previous_file = state.unsynced_file.take();
         let current_file = state.file.clone();
@@ -723,7 +720,7 @@ impl Wal {
 
     /// Leaves the logs to the inventory while none is being written. The caller must hold `checkpoint_round`.
     pub(super) fn seal_paused_logs(&self) -> io::Result<()> {
-        let _flushing = lock(&self.flushing);
+        let _flushing = self.flushing.lock();
         self.dir.inventory().seal_growing()
     }
 
@@ -796,7 +793,7 @@ impl Wal {
 
     /// Returns whether the write succeeded.
     pub(super) fn write_stamp(&self) -> bool {
-        let _stamping = lock(&self.stamping);
+        let _stamping = self.stamping.lock();
         let state = self.state();
         let stamp = if state.health.is_outdated() { state.stamp.outdated() } else { state.stamp };
         drop(state);

@@ -5,10 +5,11 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::context::{DISK_SYNC_TIMEOUT, ReplicationContext};
@@ -65,11 +66,11 @@ impl DurableLog {
     }
 
     fn members(&self) -> MutexGuard<'_, BTreeMap<NodeId, Option<Version>>> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.members.lock()
     }
 
     fn joining(&self) -> MutexGuard<'_, BTreeMap<NodeId, Option<Version>>> {
-        self.joining.lock().unwrap_or_else(PoisonError::into_inner)
+        self.joining.lock()
     }
 
     pub(super) fn set_followers(&self, followers: &BTreeSet<&NodeId>) {
@@ -236,7 +237,7 @@ impl DiskSyncs {
     }
 
     fn queues(&self) -> MutexGuard<'_, BTreeMap<NodeId, MemberQueue>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock()
     }
 
     pub(super) fn is_in_use(&self) -> bool {

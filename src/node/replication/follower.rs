@@ -2,8 +2,6 @@
 //!
 //! Start at `ReplicaManager::handle_request`.
 
-use std::sync::PoisonError;
-
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -103,7 +101,7 @@ impl ReplicaManager {
     /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
     fn record_sync_start(&self, partition: PartitionId) {
         let Some(evicted) = self.service_memory().map(|memory| memory.evicted) else { return };
-        self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).entry(partition).or_insert(evicted);
+        self.evictions_at_sync_start.lock().entry(partition).or_insert(evicted);
     }
 
     /// A panic counts as having no limit. It must not end the task that reads all messages to this node.
@@ -114,8 +112,7 @@ impl ReplicaManager {
     /// The evictions since the full sync began, if any.
     fn shortage(&self, partition: PartitionId) -> Option<MemoryShortage> {
         let memory = self.service_memory()?;
-        let evicted_at_start =
-            *self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
+        let evicted_at_start = *self.evictions_at_sync_start.lock().get(&partition)?;
         let evicted = memory.evicted.saturating_sub(evicted_at_start);
 
         (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
@@ -205,7 +202,7 @@ impl ReplicaManager {
         for operation in operations {
             match operation {
                 Apply::Clear => {
-                    self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
+                    self.evictions_at_sync_start.lock().remove(&partition);
 
                     let is_superseded = self.rebooted().is_some_and(|rebooted| rebooted.remove(partition));
                     if !is_superseded {

@@ -4,11 +4,11 @@
 //! snapshot continues from there. It fails if it is cancelled, is rejected, or stalls. Start at `full_sync`.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 
 use super::context::ReplicationContext;
 use super::leader::LeaderHandle;
@@ -89,7 +89,7 @@ impl FullSyncSender<'_> {
         let started_at = self.now();
         loop {
             if let Some(response) = self.request(&build_request()).await? {
-                *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner) = self.now();
+                *self.last_ack.lock() = self.now();
                 return Ok(response);
             }
 
@@ -101,7 +101,7 @@ impl FullSyncSender<'_> {
     async fn wait_for_peer(&self, started_at: Time) -> Result<(), ReplicationFailure> {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
-            let last_ack = *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner);
+            let last_ack = *self.last_ack.lock();
             if self.now().since(last_ack.max(started_at)) >= STALLED_AFTER {
                 return Err(ReplicationFailure::Timeout);
             }

@@ -6,7 +6,9 @@
 //! the service makes room for them. Start at `update`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::leader::{LeaderHandle, LogUsage};
 use crate::service::Service;
@@ -91,7 +93,7 @@ impl LogBudget {
     /// Updates the log size of an owned partition and enforces the budget.
     pub(super) fn update(&self, leader: &Arc<LeaderHandle>, service: &dyn Service) {
         let LogUsage { log_bytes, lacking_bytes, offline_retention } = leader.log_usage();
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock();
         usage.set_log_size(leader.partition(), log_bytes, lacking_bytes);
 
         match offline_retention {
@@ -141,14 +143,14 @@ impl LogBudget {
 
     /// Records the memory that a follower replica uses in addition to the service's data.
     pub(super) fn set_follower_bytes(&self, partition: PartitionId, bytes: usize, service: &dyn Service) {
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock();
         usage.set_log_size(partition, bytes, 0);
         usage.report_required(service);
     }
 
     /// Removes a partition that this node no longer owns.
     pub(super) fn remove(&self, partition: PartitionId, service: &dyn Service) {
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock();
         usage.remove_offline(partition);
         usage.set_log_size(partition, 0, 0);
         usage.report_required(service);

@@ -3,9 +3,10 @@
 //! A partition's role changes only under its slot lock. Start at `ReplicaManager::lead`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use super::context::ReplicationContext;
@@ -200,7 +201,7 @@ impl ReplicaManager {
 
     /// Locks the partition's slot. Returns `None` if there is no such partition or the incarnation has ended.
     pub(super) fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, ReplicaSlot>> {
-        let slot = self.slots.get(partition.index())?.lock().unwrap_or_else(PoisonError::into_inner);
+        let slot = self.slots.get(partition.index())?.lock();
 
         // Checked under the lock, so that `close` retains the changes of everyone who locked the slot earlier, and
         // later callers change nothing.
@@ -390,7 +391,7 @@ impl ReplicaManager {
     }
 
     fn pending_sets(&self) -> MutexGuard<'_, HashMap<PartitionId, PendingReplicaSet>> {
-        self.pending_sets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending_sets.lock()
     }
 
     /// Steps down in favour of the owner at `epoch`, keeping the local data as a replica.
@@ -469,11 +470,11 @@ impl ReplicaManager {
     }
 
     pub(super) fn restored(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
-        self.restored.lock().unwrap_or_else(PoisonError::into_inner)
+        self.restored.lock()
     }
 
     pub(super) fn inherited(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
-        self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inherited.lock()
     }
 
     /// `None` while this node holds the replica that the incarnation started with. Otherwise the epoch that it follows.
@@ -500,7 +501,7 @@ impl ReplicaManager {
     }
 
     pub(super) fn loaded_fallbacks(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Epoch>> {
-        self.from_fallback.lock().unwrap_or_else(PoisonError::into_inner)
+        self.from_fallback.lock()
     }
 
     /// Whether the replica was loaded from a fallback. That file may be old, so the replica is not confirmed.
@@ -546,7 +547,7 @@ impl ReplicaManager {
 
         for (index, slot) in self.slots.iter().enumerate() {
             let partition = PartitionId::new(u16::try_from(index).unwrap_or(u16::MAX));
-            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slot = slot.lock();
             let empty = ReplicaSlot::follows(Follower::new(Epoch::ZERO, self.bounds));
 
             let follower = match std::mem::replace(&mut *slot, empty) {

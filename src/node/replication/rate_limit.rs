@@ -1,9 +1,10 @@
 //! Limits the full syncs that this node sends: how many run at once, and their combined byte rate.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::ring::CongestionWindow;
@@ -36,7 +37,7 @@ impl SyncPermits {
     }
 
     fn state(&self) -> MutexGuard<'_, PermitState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits for a permit. Cancel safe.
@@ -110,7 +111,7 @@ impl SyncRateLimiter {
     /// Waits until `bytes` may be sent.
     pub(super) async fn take(&self, bytes: usize) {
         let wait = {
-            let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut free_at = self.free_at.lock();
             let now = self.clock.now();
             let starts_at = (*free_at).max(now);
             let nanos = (bytes as u64).saturating_mul(1_000_000_000) / self.bytes_per_second;

@@ -3,10 +3,11 @@
 //! The read does not wait. If the owner is down, the router takes the report to the next one.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::manager::ReplicaManager;
 use crate::node::base::{Supervisor, catch_panic_sync};
@@ -64,7 +65,7 @@ impl ReportSender {
     fn send(&self, supervisor: &Supervisor, key: &[u8], operation: &'static str, payload: Bytes) {
         let Some(router) = self.router.upgrade() else { return };
 
-        let mut keys = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.pending.lock();
         if keys.len() >= MAX_PENDING || keys.contains(key) {
             return;
         }
@@ -85,7 +86,7 @@ impl ReportSender {
                 tokio::time::sleep(pause).await;
             }
 
-            pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+            pending.lock().remove(&key);
         });
     }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::ring::Machine;
 use crate::types::{Capability, Consistency, NodeId, NodeName};
@@ -49,7 +50,7 @@ impl RingFacts {
 
         // A sliding TTL is marked by a tag.
         self.is_sliding.store(is_sliding && self.member_without(Capability::Tags).is_none(), Ordering::Relaxed);
-        *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = machine.consistency();
+        *self.consistency.lock() = machine.consistency();
 
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
@@ -58,18 +59,16 @@ impl RingFacts {
     fn refresh_capabilities(&self, machine: &Machine) {
         let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
         let lacking = Capability::ALL.into_iter().filter_map(lacking_member).collect();
-        *self.lacking.lock().unwrap_or_else(PoisonError::into_inner) = lacking;
+        *self.lacking.lock() = lacking;
 
         self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
-        *self.members_without_log.lock().unwrap_or_else(PoisonError::into_inner) =
-            machine.members_without_log().collect();
+        *self.members_without_log.lock() = machine.members_without_log().collect();
     }
 
     /// Refreshes only what a takeover needs.
     pub(in crate::node) fn refresh_members(&self, machine: &Machine) {
         self.refresh_majority(machine);
-        *self.live_members.lock().unwrap_or_else(PoisonError::into_inner) =
-            machine.planned_members().cloned().collect();
+        *self.live_members.lock() = machine.planned_members().cloned().collect();
     }
 
     fn refresh_majority(&self, machine: &Machine) {
@@ -78,11 +77,11 @@ impl RingFacts {
     }
 
     pub(super) fn is_live(&self, node: &NodeId) -> bool {
-        self.live_members.lock().unwrap_or_else(PoisonError::into_inner).contains(node)
+        self.live_members.lock().contains(node)
     }
 
     pub(super) fn lacks_write_ahead_log(&self, node: &NodeId) -> bool {
-        self.members_without_log.lock().unwrap_or_else(PoisonError::into_inner).contains(node)
+        self.members_without_log.lock().contains(node)
     }
 
     pub(super) fn majority(&self) -> usize {
@@ -98,20 +97,20 @@ impl RingFacts {
     }
 
     pub(super) fn consistency(&self) -> Consistency {
-        *self.consistency.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.consistency.lock()
     }
 
     /// A member that lacks `capability`, if any.
     pub(in crate::node) fn member_without(&self, capability: Capability) -> Option<NodeName> {
-        self.lacking.lock().unwrap_or_else(PoisonError::into_inner).get(&capability).cloned()
+        self.lacking.lock().get(&capability).cloned()
     }
 
     pub(super) fn set_grouping_peers(&self, peers: BTreeSet<NodeId>) {
-        *self.grouping_peers.lock().unwrap_or_else(PoisonError::into_inner) = peers;
+        *self.grouping_peers.lock() = peers;
     }
 
     pub(super) fn takes_grouped_appends(&self, peer: &NodeId) -> bool {
-        self.grouping_peers.lock().unwrap_or_else(PoisonError::into_inner).contains(peer)
+        self.grouping_peers.lock().contains(peer)
     }
 
     pub(super) fn sliding_ttl(&self) -> Option<Duration> {

@@ -4,9 +4,10 @@
 //! leaves it asleep, because it wakes anyway when the interval of a busy link ends.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::types::NodeId;
@@ -44,7 +45,7 @@ impl<L> Default for StepQueue<L> {
 
 impl<L> StepQueue<L> {
     fn state(&self) -> MutexGuard<'_, QueueState<L>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Wakes the replicator, after adding `leader` if it is given.

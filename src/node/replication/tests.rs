@@ -1,11 +1,12 @@
 //! Tests one partition's replica on one node, driven by owner requests and ring state machine actions.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
@@ -143,7 +144,7 @@ impl PanickingService {
     }
 
     fn called(&self, call: &'static str) {
-        let mut panics = self.0.lock().unwrap();
+        let mut panics = self.0.lock();
         let panics = panics.take_if(|method| *method == call).is_some();
         assert!(!panics, "on purpose, over {call}");
     }
@@ -337,7 +338,7 @@ async fn service_panic_during_a_role_change_leaves_no_replica() {
     let service = Arc::<PanickingService>::default();
     let manager = node(service.clone());
     full_sync_empty(&manager, 1, version(1, 0));
-    *service.0.lock().unwrap() = Some("clear");
+    *service.0.lock() = Some("clear");
     assert_eq!(manager.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::Drop);
     assert_eq!(replica_version(&manager), None);
 }

@@ -1,7 +1,8 @@
 //! Remembers the trace contexts of a partition's latest writes, so that replicas can add their spans.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::replica::ReplicationRequest;
 use crate::rpc::trace::{self, Span, SpanRole};
@@ -23,7 +24,7 @@ impl WriteTraces {
     /// Associates the write with the current task's trace, if that is sampled.
     pub(super) fn record(&self, version: Version) {
         if let Some(trace_context) = trace::sampled_context() {
-            let mut traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut traces = self.0.lock();
             traces.truncate(MAX_TRACED_WRITES - 1);
             traces.push_front((version, trace_context.replace(['\t', '\r'], " ").replace('\n', "\t")));
         }
@@ -37,7 +38,7 @@ impl WriteTraces {
 
         let ReplicationRequest::Append { changes, .. } = request else { return };
 
-        let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let traces = self.0.lock();
         let sent =
             traces.iter().filter(|(version, _)| changes.binary_search_by_key(version, |change| change.version).is_ok());
         let sent = sent.take(MAX_TRACED_WRITES.saturating_sub(headers.len()));

@@ -4,8 +4,9 @@
 //! `ReplicaManager::drop_unwanted`.
 
 use std::cmp::Ordering;
-use std::sync::MutexGuard;
 use std::time::Duration;
+
+use parking_lot::MutexGuard;
 
 use super::manager::{ReplicaManager, ReplicaSlot};
 use crate::replica::{ReplicationRequest, ReplicationResponse};

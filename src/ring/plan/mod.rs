@@ -67,4 +67,3 @@ pub use model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput}
 pub use records::{PlanConstraints, Planned, plan_rows};
 pub use solve::plan;
 pub(crate) use substitution::OwnerSubstitution;
-

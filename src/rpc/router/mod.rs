@@ -28,12 +28,13 @@ mod write_limit;
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
+use parking_lot::RwLock;
 
 use crate::health::HealthBoard;
 use crate::rpc::routes::{LinkIo, RouteTable};
@@ -150,9 +151,7 @@ impl Router {
 
     /// Sets the server that directly receives requests for locally owned partitions.
     pub fn set_server(&self, server: Option<Arc<Server>>) {
-        self.server
-            .iter()
-            .for_each(|stripe| stripe.write().unwrap_or_else(PoisonError::into_inner).clone_from(&server));
+        self.server.iter().for_each(|stripe| stripe.write().clone_from(&server));
     }
 
     /// The partition of a key.
@@ -177,7 +176,7 @@ impl Router {
 
     /// This process's server, if it is a node.
     pub(crate) fn server(&self) -> Option<Arc<Server>> {
-        self.server.local().read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.server.local().read().clone()
     }
 
     /// `None` while the partition has no owner, or this process no connection.

@@ -4,10 +4,11 @@
 //! consistency level permits the read. Start at `Router::read`.
 
 use std::future::poll_fn;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 use super::Router;
 use super::attempt::{AttemptOutcome, read_reply};
@@ -58,7 +59,7 @@ pub(super) struct ReplicaSources {
 }
 
 fn read_cloned<T: Clone>(cell: &RwLock<Option<T>>) -> Option<T> {
-    cell.read().unwrap_or_else(PoisonError::into_inner).clone()
+    cell.read().clone()
 }
 
 /// A read addressed to a replica.
@@ -101,12 +102,12 @@ type ReplyWithStaleness = (Reply, Option<Duration>);
 impl Router {
     /// Sets the lookup used to find replicas.
     pub(crate) fn set_in_sync_lookup(&self, lookup: InSyncLookup) {
-        *self.replicas.in_sync_lookup.write().unwrap_or_else(PoisonError::into_inner) = Some(lookup);
+        *self.replicas.in_sync_lookup.write() = Some(lookup);
     }
 
     /// Sets this process's own replicas, if it is a node.
     pub(crate) fn set_local_replicas(&self, replicas: Option<Arc<dyn LocalReplicaReader>>) {
-        *self.replicas.local.write().unwrap_or_else(PoisonError::into_inner) = replicas;
+        *self.replicas.local.write() = replicas;
     }
 
     /// Executes a read on whichever node the read preference `from` allows.

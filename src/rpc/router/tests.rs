@@ -25,7 +25,7 @@ struct QueueingBus {
     clock: Arc<ManualClock>,
     in_time: Option<Bytes>,
     late: Option<Bytes>,
-    sent: Arc<std::sync::Mutex<Vec<Bytes>>>,
+    sent: Arc<parking_lot::Mutex<Vec<Bytes>>>,
 }
 
 impl QueuedRequest for QueueingBus {
@@ -56,13 +56,13 @@ impl Bus for QueueingBus {
     }
 
     fn queue_request(&self, _: &str, message: &[u8]) -> Option<Box<dyn QueuedRequest>> {
-        self.sent.lock().unwrap().push(Bytes::copy_from_slice(message));
+        self.sent.lock().push(Bytes::copy_from_slice(message));
         Some(Box::new(self.clone()))
     }
 
     async fn request(&self, subject: &str, _: Headers, message: Bytes, _: Duration) -> Result<Message, RequestError> {
         if message != LINK_PROBE {
-            self.sent.lock().unwrap().push(message);
+            self.sent.lock().push(message);
         }
 
         Ok(Message { payload: success("a", 1, crate::rpc::wire::subject::last_token(subject)), ..Message::default() })
@@ -169,7 +169,7 @@ async fn the_retry_of_a_queued_write_has_its_request_id_payload_and_age() {
     set_owner(&router, 2);
     tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap();
 
-    let sent: Vec<_> = bus.sent.lock().unwrap().iter().map(|message| open::<CallHead>(message).unwrap()).collect();
+    let sent: Vec<_> = bus.sent.lock().iter().map(|message| open::<CallHead>(message).unwrap()).collect();
     let first = sent[0].0.clone();
     let mut retry = CallHead { epoch: Epoch::new(2), remaining_ms: first.remaining_ms - 40, ..first.clone() };
 

@@ -1,8 +1,9 @@
 //! Per-node latency estimates, measured on ordinary requests and used to choose the nearest replica for a read.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::types::{NodeId, Time};
 
@@ -25,7 +26,7 @@ impl LatencyTracker {
     /// Records the latency of a response.
     pub(in crate::rpc) fn record(&self, node: &NodeId, sent_at: Time, now: Time) {
         let latency = now.since(sent_at);
-        let mut estimates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut estimates = self.0.lock();
         match estimates.get_mut(node) {
             Some(estimate) if now.since(estimate.measured_at) <= SAMPLE_TTL => {
                 *estimate = LatencyEstimate {
@@ -44,7 +45,7 @@ impl LatencyTracker {
 
     /// The node with the lowest latency. A node without a recent measurement is preferred, so that it gets one.
     pub(in crate::rpc) fn nearest<'n>(&self, nodes: &'n [NodeId], now: Time) -> Option<&'n NodeId> {
-        let estimates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let estimates = self.0.lock();
         let latency = |node: &&NodeId| match estimates.get(*node) {
             Some(estimate) if now.since(estimate.measured_at) <= SAMPLE_TTL => estimate.latency,
             _ => Duration::ZERO,

@@ -4,11 +4,12 @@
 //! `PeerLink::try_admit`.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::link_state::{COUNTED_MIN_BYTES, Demand, LinkState, Probe};
@@ -69,7 +70,7 @@ impl PeerLink {
     }
 
     fn state(&self) -> MutexGuard<'_, LinkState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Records that a request is late or found nobody, so that the path gets tested.

@@ -1,11 +1,12 @@
 //! The routing table: this process's view of partition owners. Every request reads it, and observed claims update it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
 use super::link::PeerLink;
@@ -142,7 +143,7 @@ struct VersionedRoutes {
 
 impl RouteTableState {
     fn read(&self) -> RwLockReadGuard<'_, VersionedRoutes> {
-        self.routes.read().unwrap_or_else(PoisonError::into_inner)
+        self.routes.read()
     }
 }
 
@@ -217,11 +218,11 @@ impl RouteTable {
     }
 
     pub(crate) fn is_offered_by_peer(&self, operation: &str) -> bool {
-        self.shared.peer_operations.read().unwrap_or_else(PoisonError::into_inner).contains(operation)
+        self.shared.peer_operations.read().contains(operation)
     }
 
     pub(crate) fn set_peer_operations(&self, operations: BTreeSet<String>) {
-        *self.shared.peer_operations.write().unwrap_or_else(PoisonError::into_inner) = operations;
+        *self.shared.peer_operations.write() = operations;
     }
 
     pub(crate) fn ring(&self) -> &RingName {
@@ -259,7 +260,7 @@ impl RouteTable {
 
     /// Applies the ownership changes atomically and wakes subscribers.
     pub fn update(&self, changes: impl IntoIterator<Item = (PartitionId, Option<(NodeId, Epoch)>)>) {
-        let mut table = self.shared.routes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.shared.routes.write();
         let VersionedRoutes { rows, links, .. } = &mut *table;
         let mut has_replaced = false;
 
@@ -286,7 +287,7 @@ impl RouteTable {
     /// Replaces the set of lost partitions.
     pub(crate) fn set_lost(&self, lost: BTreeMap<PartitionId, Loss>) {
         let any_lost = !lost.is_empty();
-        *self.shared.lost.write().unwrap_or_else(PoisonError::into_inner) = lost;
+        *self.shared.lost.write() = lost;
         self.shared.any_lost.store(any_lost, Ordering::Relaxed);
     }
 
@@ -296,7 +297,7 @@ impl RouteTable {
             return None;
         }
 
-        let lost = self.shared.lost.read().unwrap_or_else(PoisonError::into_inner);
+        let lost = self.shared.lost.read();
         let loss = lost.get(&partition)?;
         let ends_in_time = matches!(loss.end, LossEnd::EmptyStart(at) if at <= deadline);
 

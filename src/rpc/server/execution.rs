@@ -12,13 +12,14 @@ use std::borrow::Borrow;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::confirm::{Confirmation, await_confirmation};
@@ -157,9 +158,7 @@ impl<'a> Execution<&'a Arc<Server>> {
 
         // A conclusion must be `Sync`. The mutex is never locked.
         let mut steps = Mutex::new(steps.boxed());
-        Box::pin(poll_fn(move |context| {
-            steps.get_mut().unwrap_or_else(PoisonError::into_inner).poll_unpin(context).map_err(Refusal::Unknown)
-        }))
+        Box::pin(poll_fn(move |context| steps.get_mut().poll_unpin(context).map_err(Refusal::Unknown)))
     }
 
     /// The server drives the wait, because a caller that stopped polling it would delay a handoff.

@@ -34,12 +34,13 @@ mod work_queue;
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -72,7 +73,6 @@ pub use response::{Refusal, ResponseTarget, error_body, plain_message};
 use waiting::WaitingResponse;
 use wind_down::{PendingCalls, WindDown, begin_wind_down};
 pub(crate) use work_queue::{QueueConsumer, WorkQueue};
-
 
 /// Minimum number of worker threads for more than one lane. With fewer, the NATS connection and the task that reads
 /// the requests already keep all threads busy.
@@ -251,7 +251,7 @@ impl Server {
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, RequestSlot>> {
         // Service panics are caught elsewhere and never occur under this lock.
-        self.slots.get(partition.index()).map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner))
+        self.slots.get(partition.index()).map(|slot| slot.lock())
     }
 
     /// Accepts one request. Returns promptly: an execution that has to wait continues in another task.

@@ -1,8 +1,8 @@
 //! Notifications from the server to the node's event loop.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::types::{Epoch, PartitionId};
@@ -28,24 +28,24 @@ pub struct Notices {
 
 impl Notices {
     pub(super) fn add(&self, notice: Notice) {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(notice);
+        self.pending.lock().insert(notice);
         self.wake.notify_one();
     }
 
     /// Records that a parked partition has calls in the service. The event loop need not wake for that.
     pub(super) fn add_busy(&self, partition: PartitionId, epoch: Epoch) {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner).insert((partition, epoch));
+        self.busy.lock().insert((partition, epoch));
     }
 
     /// The parked partitions that have had calls in the service since the last call of this method.
     pub(crate) fn take_busy(&self) -> BTreeSet<(PartitionId, Epoch)> {
-        std::mem::take(&mut *self.busy.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.busy.lock())
     }
 
     /// Waits for notices and takes them all. Cancel safe.
     pub async fn next(&self) -> Vec<Notice> {
         loop {
-            let taken = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
+            let taken = std::mem::take(&mut *self.pending.lock());
             if !taken.is_empty() {
                 return taken.into_iter().collect();
             }

@@ -1,9 +1,10 @@
 //! A queue that has a task only while it has work, so that `Server::close` can wait for the work by waiting for tasks.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 
 use futures::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Items for one consumer at a time. Each item must hold a part of a limit, which bounds the queue.
 pub(crate) struct WorkQueue<T> {
@@ -21,7 +22,7 @@ impl<T> WorkQueue<T> {
     }
 
     fn items(&self) -> MutexGuard<'_, Option<Vec<T>>> {
-        self.items.lock().unwrap_or_else(PoisonError::into_inner)
+        self.items.lock()
     }
 
     /// Whether all items so far have been taken and their work is done.

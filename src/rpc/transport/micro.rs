@@ -5,13 +5,14 @@
 //! them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::select_all;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
 use time::OffsetDateTime;
@@ -154,14 +155,14 @@ impl MicroService {
     pub(crate) fn record_error(&self, endpoint: &str, error: &str) {
         if let Some(counters) = self.counters_of(endpoint) {
             counters.errors.fetch_add(1, Ordering::Relaxed);
-            error.clone_into(&mut lock(&counters.last_error));
+            error.clone_into(&mut counters.last_error.lock());
         }
     }
 
     /// Sets the custom data included in the endpoint's statistics.
     pub fn set_data(&self, endpoint: &str, data: Value) {
         if let Some(counters) = self.counters_of(endpoint) {
-            *lock(&counters.data) = Some(data);
+            *counters.data.lock() = Some(data);
         }
     }
 
@@ -260,16 +261,12 @@ impl EndpointCounters {
             queue_group: &endpoint.queue_group,
             num_requests: requests,
             num_errors: self.errors.load(Ordering::Relaxed),
-            last_error: lock(&self.last_error).clone(),
+            last_error: self.last_error.lock().clone(),
             processing_time: processing,
             average_processing_time: processing.checked_div(requests).unwrap_or(0),
-            data: lock(&self.data).clone(),
+            data: self.data.lock().clone(),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

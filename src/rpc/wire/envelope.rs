@@ -17,7 +17,6 @@ use crate::service::{Form, ServiceError, UpcomingKey};
 use crate::types::guard::{self, Guard};
 use crate::types::{BinaryError, DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time, append_binary};
 
-
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u8 = 1;
 

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{NodeName, PartitionId, RingName, SharedSort};
 
-
 /// Maximum number of learners, and of waiting partitions, that are listed individually.
 #[doc(hidden)]
 pub const LISTED_MAX: usize = 64;

@@ -2,7 +2,6 @@
 
 use crate::types::{NodeId, NodeName, PartitionId, RingName};
 
-
 /// Queue group for requests that any node may handle.
 pub const QUEUE: &str = "nats-ring";
 const KEY_TOKEN: &str = "key";

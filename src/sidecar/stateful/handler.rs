@@ -6,8 +6,8 @@
 mod batches;
 mod message_lists;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,6 +15,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Request, Response, StatusCode};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::time::timeout;
 
 use super::background_window::BackgroundWindow;
@@ -108,11 +109,11 @@ impl StatefulWorker {
     }
 
     fn known_operations(&self) -> RwLockReadGuard<'_, KnownOperations> {
-        self.operations.read().unwrap_or_else(PoisonError::into_inner)
+        self.operations.read()
     }
 
     fn failure(&self) -> MutexGuard<'_, Option<String>> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failure.lock()
     }
 
     /// Records that the worker has failed. That ends its running turns and jobs. Turns that have timed out may be the
@@ -203,7 +204,7 @@ impl StatefulWorker {
         let messages_per_turn = self.batcher.as_ref().and(offered.messages_per_turn().ok().flatten());
 
         let known = KnownOperations { offered, names, messages_per_turn };
-        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = known;
+        *self.operations.write() = known;
     }
 
     async fn admit(&self, input: &TurnInput) -> Result<Trial<'_>, TurnError> {

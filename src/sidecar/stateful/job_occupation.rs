@@ -1,7 +1,8 @@
 //! Counts the jobs that may be occupying the worker, to name the cause when it stops responding.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::types::{BootClock, Clock, Time};
 
@@ -27,7 +28,7 @@ pub(super) struct JobOccupation(Mutex<AttemptCounts>);
 
 impl JobOccupation {
     fn counts(&self) -> MutexGuard<'_, AttemptCounts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn start(&self) -> RunningJob<'_> {

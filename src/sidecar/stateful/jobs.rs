@@ -3,14 +3,15 @@
 //! Jobs have connections of their own, and take no permit for calls. Their responses are no sign of life, so a worker
 //! whose threads they occupy counts as down as soon as any other that does not respond.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, RETRY_AFTER, SERVER};
 use hyper::{HeaderMap, Request, Response, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 use tokio::sync::Semaphore;
@@ -71,7 +72,7 @@ impl JobClient {
     }
 
     fn offered(&self) -> MutexGuard<'_, OfferedJobs> {
-        self.offered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.offered.lock()
     }
 
     pub(super) fn limits(&self) -> Arc<JobLimits> {

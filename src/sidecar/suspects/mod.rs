@@ -9,10 +9,11 @@ mod disconnects;
 mod jobs;
 mod policy;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -86,7 +87,7 @@ pub(super) struct CrashSuspects {
 
 impl CrashSuspects {
     fn state(&self) -> MutexGuard<'_, SuspectState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits until the work may be sent. Returns `None` after `patience`; a prompt retry keeps its reservation.

@@ -3,7 +3,7 @@
 //! Nobody knows which jobs were running at a first crash, and recording every start would cost a write. So the jobs
 //! that are due at a takeover get a `CrashNote`, and only their starts are recorded. Start at `review`.
 
-use std::sync::MutexGuard;
+use parking_lot::MutexGuard;
 
 use super::retry::status_after_node_crash;
 use crate::service::Grant;

@@ -2,8 +2,10 @@
 //! handler's limit. Start at `JobRunner::run`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::attempt::AttemptTask;
 use super::crash_notes;
@@ -54,7 +56,7 @@ impl JobRunner {
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, usize>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 
     /// Never returns.

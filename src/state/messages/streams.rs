@@ -1,9 +1,9 @@
 //! Stores messages in JetStream, and checks that the streams that receive them can store each message once.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use super::publisher::MessageSink;
@@ -50,7 +50,7 @@ impl JetStreamSink {
     }
 
     fn unfit(&self) -> MutexGuard<'_, Vec<UnfitStream>> {
-        self.unfit.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unfit.lock()
     }
 
     fn check_subject(&self, subject: &str) -> Result<(), String> {

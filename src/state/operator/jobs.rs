@@ -3,7 +3,9 @@
 //! An attempt holds no key, and can end at any moment. Each command therefore checks and changes the job under one
 //! lock, in a change of its own.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::MutexGuard;
 
 use crate::service::{Grant, ServiceError};
 use crate::state::data::job::{JobRow, JobStatus};

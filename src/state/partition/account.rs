@@ -12,8 +12,8 @@
 //! copies of exports use what the others leave. Loading and replication are never refused.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::state::data::backlogs::Backlogs;
@@ -72,13 +72,13 @@ impl MemoryAccount {
     }
 
     pub(in crate::state) fn quota(&self) -> Quota {
-        let set_by = self.quota_set_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let set_by = self.quota_set_by.lock();
 
         Quota { bytes: self.quota_bytes(), set_by: set_by.clone() }
     }
 
     pub(in crate::state) fn set_quota(&self, quota: Quota) {
-        let mut set_by = self.quota_set_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut set_by = self.quota_set_by.lock();
 
         *set_by = quota.set_by;
         self.quota_bytes.store(quota.bytes, Ordering::Relaxed);
@@ -104,7 +104,7 @@ impl MemoryAccount {
     }
 
     pub(in crate::state) fn backlogs(&self) -> MutexGuard<'_, Backlogs> {
-        self.backlogs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backlogs.lock()
     }
 
     /// Brings the account up to date with a partition's sends. `recorded` is their size at the previous call.

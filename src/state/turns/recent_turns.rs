@@ -1,8 +1,10 @@
 //! The last few turns of the keys that were recently active on this node. They are in memory, and have no bodies.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::state::api::handler::{TurnEvent, TurnInput};
 use crate::state::protocol::report::{EventKind, TurnSummary, shortened};
@@ -93,7 +95,7 @@ impl RecentTurns {
     }
 
     fn keys(&self) -> MutexGuard<'_, KeyGenerations> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock()
     }
 
     /// The key must have no other running turn.

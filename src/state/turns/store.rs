@@ -1,11 +1,12 @@
 //! The partitions of one node, owned or replicated. An owner's change is applied and appended to the replication log
 //! under its partition's lock, and then wakes the tasks for which it has work. Start at `StateStore::commit_turn`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
 
@@ -39,7 +40,7 @@ pub(in crate::state) struct StateSlot {
 
 impl StateSlot {
     pub(in crate::state) fn lock(&self) -> MutexGuard<'_, HeldPartition> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Waits until this node owns the partition, which `own` signals on `wakeup`.
@@ -139,16 +140,16 @@ impl StateStore {
     }
 
     pub(super) fn stream_problem(&self) -> Option<String> {
-        self.stream_problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.stream_problem.lock().clone()
     }
 
     pub(in crate::state) fn set_stream_problem(&self, problem: Option<String>) {
-        *self.stream_problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+        *self.stream_problem.lock() = problem;
     }
 
     /// Why the quota last rejected a turn, if it has done so within `period`.
     pub(super) fn quota_rejection_within(&self, period: Duration) -> Option<String> {
-        let (rejected_at, description) = self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let (rejected_at, description) = self.quota_rejection.lock().clone()?;
 
         let age = self.clock.now().since(rejected_at);
         (age < period).then_some(description)
@@ -157,11 +158,11 @@ impl StateStore {
     fn record_quota_rejection(&self, key: &str, cause: &str, now: Time) {
         let description = format!("a turn of key '{key:.64}' was recently rejected, with this error: {cause}");
 
-        *self.quota_rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, description));
+        *self.quota_rejection.lock() = Some((now, description));
     }
 
     fn departed_stalls(&self) -> MutexGuard<'_, Vec<(Stall, Time)>> {
-        self.departed_stalls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.departed_stalls.lock()
     }
 
     pub(super) fn oldest_departed_stall(&self) -> Option<Stall> {

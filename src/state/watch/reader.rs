@@ -3,14 +3,15 @@
 
 use std::future::{pending, poll_fn, ready};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, MaybeDone, OptionFuture, maybe_done};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
@@ -100,7 +101,7 @@ impl KeyReader {
     }
 
     pub(super) fn watchers(&self) -> MutexGuard<'_, KeyWatchers> {
-        self.watchers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.watchers.lock()
     }
 
     /// Never returns.

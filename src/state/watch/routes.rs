@@ -2,9 +2,10 @@
 //! its response. One task checks for all watched keys, so an idle watch needs no timer of its own for that.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use crate::rpc::{AttemptPath, Caller, RouterRef};
@@ -39,7 +40,7 @@ impl RouteMonitor {
     }
 
     fn paths(&self) -> MutexGuard<'_, BTreeMap<PartitionId, KnownPath>> {
-        self.paths.lock().unwrap_or_else(PoisonError::into_inner)
+        self.paths.lock()
     }
 
     fn path_to(&self, partition: PartitionId) -> Option<AttemptPath> {

@@ -1,8 +1,8 @@
 //! Shares one send window among the tasks that send snapshots to the same node.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::window::SendWindow;
@@ -51,7 +51,7 @@ impl ChunkWindow {
     }
 
     fn window(&self) -> MutexGuard<'_, SendWindow> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+        self.window.lock()
     }
 }
 

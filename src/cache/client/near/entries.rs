@@ -11,10 +11,11 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::BuildHasherDefault;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 #[cfg(feature = "http")]
@@ -110,7 +111,7 @@ struct PollProgress {
 
 impl PartitionValidity {
     fn progress(&self) -> MutexGuard<'_, PollProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 }
 
@@ -260,7 +261,7 @@ impl NearEntries {
     }
 
     fn first_reads(&self) -> MutexGuard<'_, HashMap<u64, Arc<Semaphore>>> {
-        self.first_reads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.first_reads.lock()
     }
 
     /// Registers a miss that is about to be sent to the owner.

@@ -12,10 +12,11 @@ pub(in crate::cache) mod entries;
 mod front_end;
 mod poll;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::entries::{Hit, InFlightRead, NearEntries};
@@ -80,7 +81,7 @@ impl NearCache {
 
     /// Starts the polling task unless it is running. Deferred to the first read, when a runtime is certain to exist.
     fn ensure_polling(&self) {
-        let mut poller = self.poller.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut poller = self.poller.lock();
         if poller.as_ref().is_none_or(|poller| poller.is_finished()) {
             let polling = Arc::clone(&self.entries).poll_loop(self.client.clone());
             *poller = Some(AbortOnDropHandle::new(self.process.spawn(polling)));

@@ -15,13 +15,14 @@ mod received;
 mod wire;
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_nats::{Client, HeaderMap, Message, Statistics, Subject};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -82,7 +83,7 @@ impl BundledRequest {
         let now = Instant::now();
         match self.request.response(now + timeout.min(OVERDUE_AFTER).saturating_sub(waited)).await {
             // The node may have lost permission to send bundles, so it must accept a new offer.
-            Err(InboxError::Timeout) => lock(&self.sender.peers).forget(subject),
+            Err(InboxError::Timeout) => self.sender.peers.lock().forget(subject),
             response => return response,
         }
 
@@ -108,10 +109,6 @@ struct BundleSender {
     queue: Mutex<SendQueue<SingleMessage>>,
     /// Whether messages are queued or being passed to the NATS client. Modified only under the queue's lock.
     has_unsent: AtomicBool,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Bundler {
@@ -144,8 +141,8 @@ impl Bundler {
         let BundleSender { client, payload_limit, pending, peers, .. } = &*self.sender;
 
         // A request that joins a bundle needs no such checks: the bundle fails as a whole if the connection is down.
-        let may_start = || is_busy() && is_connected(client) && lock(peers).is_accepted(subject, self.connects());
-        let mut queue = lock(&self.sender.queue);
+        let may_start = || is_busy() && is_connected(client) && peers.lock().is_accepted(subject, self.connects());
+        let mut queue = self.sender.queue.lock();
         let bundle = queue.bundle_for(subject, payload.len(), payload_limit.bytes(), may_start)?;
         let token = bundle.next_token(|| pending.reserve());
 
@@ -160,7 +157,7 @@ impl Bundler {
     pub(super) fn is_offer_due(&self, subject: &str) -> bool {
         // Offer on the 1st, 2nd, 4th, 8th... request only. If the node lacks permission to publish its acceptance, the
         // server logs every attempt.
-        let support = lock(&self.sender.peers).support(subject, self.connects());
+        let support = self.sender.peers.lock().support(subject, self.connects());
         matches!(support, BundleSupport::Unknown(requests) if requests.is_power_of_two())
     }
 
@@ -176,7 +173,7 @@ impl Bundler {
 
     /// Records that the subscriber of `subject` has accepted an offer.
     pub(super) fn accepted(&self, subject: &[u8]) {
-        lock(&self.sender.peers).accepted(&String::from_utf8_lossy(subject));
+        self.sender.peers.lock().accepted(&String::from_utf8_lossy(subject));
     }
 
     /// Splits a bundle into requests with their reply subjects. Returns `None` if the message is not a bundle. Accepts
@@ -206,7 +203,7 @@ impl Bundler {
         add: impl FnOnce(&mut Bundle) -> T,
     ) -> Option<T> {
         let max_bytes = self.sender.payload_limit.bytes().saturating_sub(RESPONSE_MARKS_MAX_BYTES);
-        let mut queue = lock(&self.sender.queue);
+        let mut queue = self.sender.queue.lock();
         let added = add(queue.bundle_for(destination, payload_bytes, max_bytes, || true)?);
 
         self.wake_sender();
@@ -226,7 +223,7 @@ impl Bundler {
 
         let (result_sender, sent) = oneshot::channel();
         {
-            let mut queue = lock(&self.sender.queue);
+            let mut queue = self.sender.queue.lock();
             queue.0.push(Queued::Single((message, result_sender)));
             self.wake_sender();
         }
@@ -282,7 +279,7 @@ impl BundleSender {
     }
 
     fn take_queued(&self) -> Option<Vec<Queued<SingleMessage>>> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         self.has_unsent.store(!queue.0.is_empty(), Ordering::Release);
 
         if queue.0.is_empty() { None } else { Some(std::mem::take(&mut queue.0)) }

@@ -1,10 +1,11 @@
 //! Tests how a ring reacts to the conditions that only services of this crate can report.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::Monitor;
 use crate::admin::Admin;
@@ -29,7 +30,7 @@ impl Service for Reporter {
     }
 
     fn vitals(&self) -> Vitals {
-        self.0.lock().unwrap().clone()
+        self.0.lock().clone()
     }
 }
 
@@ -60,7 +61,7 @@ impl Fixture {
     }
 
     fn set_down(&self, name: &str, is_down: bool) {
-        self.services[name].0.lock().unwrap().unable_to_serve = is_down.then(|| "the worker has exited".to_owned());
+        self.services[name].0.lock().unable_to_serve = is_down.then(|| "the worker has exited".to_owned());
     }
 
     async fn owned_after<const N: usize>(&self, seconds: u32, names: [&str; N]) -> [usize; N] {
@@ -183,7 +184,7 @@ async fn quota_pressure_and_a_stall_raise_their_alerts() {
     let state_stall = Some("a timer keeps failing".to_owned());
     let vitals = Vitals { quota_pressure, state_stall, ..Vitals::default() };
 
-    *fixture.services["a"].0.lock().unwrap() = vitals.clone();
+    *fixture.services["a"].0.lock() = vitals.clone();
     fixture.ring.advance(SECOND * 12).await;
     assert_eq!(fixture.active_alert(AlertKind::StateQuota), vitals.quota_pressure);
     assert_eq!(fixture.active_alert(AlertKind::StateStalled), vitals.state_stall);

@@ -1,9 +1,11 @@
 //! Measures the link to each peer, over all partitions: its send windows, its round trip and its progress. Does no I/O.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::types::{ChunkWindow, NodeId, SendWindow, Time};
 
@@ -63,7 +65,7 @@ impl ReplicationLink {
     }
 
     fn state(&self) -> MutexGuard<'_, LinkMeasurements> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The bytes of appends that may be sent now.
@@ -165,7 +167,7 @@ impl ReplicationLinks {
     }
 
     pub(in crate::node::replication) fn to(&self, peer: &NodeId, now: Time) -> Arc<ReplicationLink> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         if let Some(link) = links.get(peer) {
             return Arc::clone(link);
         }
@@ -179,7 +181,7 @@ impl ReplicationLinks {
 
     /// Whether every peer that has replied recently has been slow to do so.
     pub(in crate::node::replication) fn are_all_slow(&self, now: Time) -> bool {
-        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.lock();
 
         links.values().all(|link| {
             let state = link.state();
@@ -190,7 +192,7 @@ impl ReplicationLinks {
     /// When the silence of a peer begins, if it has owed a reply since `awaited_since`. Any reply restarts the wait,
     /// and a slow or busy link extends it.
     pub(in crate::node::replication) fn silence_begins_at(&self, peer: &NodeId, awaited_since: Time) -> Time {
-        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.lock();
         let Some(link) = links.get(peer) else { return awaited_since };
 
         let state = link.state();

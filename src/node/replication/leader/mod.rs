@@ -12,11 +12,12 @@ mod change_log;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -388,7 +389,7 @@ impl LeaderHandle {
     }
 
     fn state(&self) -> MutexGuard<'_, LeaderState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Ends ownership and returns the leader, or `None` if it had already ended.
@@ -690,7 +691,7 @@ impl LeaderHandle {
     }
 
     fn full_syncs(&self) -> MutexGuard<'_, BTreeMap<NodeId, FullSyncProgress>> {
-        self.full_syncs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.full_syncs.lock()
     }
 
     pub(super) fn log_usage(&self) -> LogUsage {

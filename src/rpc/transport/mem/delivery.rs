@@ -5,10 +5,11 @@
 //! task delivers the queued messages and exits when the queue is empty. Start at `MemSwitch::send`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::Instant;
 
@@ -263,7 +264,7 @@ impl MemSwitch {
 async fn run_deliveries(shared: Arc<SwitchShared>) {
     loop {
         let next = {
-            let mut state = shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = shared.state.lock();
             let now = now();
             while let Some(delivery) = state.deliveries.take_due(now) {
                 state.arrive(delivery);

@@ -13,14 +13,15 @@ mod subscriptions;
 
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::Stream;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -32,7 +33,6 @@ pub use delivery::{BusFaultCounts, BusFaults};
 use routed::{INBOX_PREFIX, Routed};
 pub use shaping::{LinkShape, Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
-
 
 /// The NATS server's default.
 const MAX_PAYLOAD: usize = 1024 * 1024;
@@ -207,7 +207,7 @@ impl MemSwitch {
     }
 
     fn state(&self) -> MutexGuard<'_, SwitchState> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.lock()
     }
 }
 

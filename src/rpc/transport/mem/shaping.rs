@@ -4,9 +4,9 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::delivery::now;
@@ -103,7 +103,7 @@ impl LinkQueue {
 
 impl Pipe {
     fn queue(&self) -> MutexGuard<'_, Option<LinkQueue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets the shape for later messages. A stall that has begun is not cut short.

@@ -2,12 +2,13 @@
 //!
 //! A message that arrives after a round trip has ended reached the server after that round trip began.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -28,7 +29,7 @@ struct RoundTripTask {
 
 impl RoundTrips {
     pub(super) fn watch(&self, connection: &Connection) -> RoundTripWatch {
-        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.0.lock();
         let task = running.upgrade().unwrap_or_else(|| {
             let (sender, started_at) = watch::channel(Time::ZERO);
             let task = spawn_boxed(run(connection.clone(), sender));

@@ -4,11 +4,11 @@
 //! accepts a connection and then stays silent. It is therefore given one address at a time. Start at `Host::connect`.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio_postgres::config::{Host as Location, LoadBalanceHosts, SslMode, TargetSessionAttrs};
 use tokio_postgres::tls::MakeTlsConnect;
@@ -140,7 +140,7 @@ impl Host {
             let connecting = log_in(config, tls, allows_plain_text);
             let opened = tokio::time::timeout(timeouts.attempt, connecting).await.map_err(|_| None)?.map_err(Some)?;
 
-            *self.last_address.lock().unwrap_or_else(PoisonError::into_inner) = address;
+            *self.last_address.lock() = address;
             Ok::<_, Option<CheckError>>(opened)
         };
 
@@ -163,7 +163,7 @@ impl Host {
         if is_balanced(&self.config) {
             shuffle(&mut addresses);
         } else {
-            let last_address = *self.last_address.lock().unwrap_or_else(PoisonError::into_inner);
+            let last_address = *self.last_address.lock();
             addresses.shared_sort_by_key(|address| *address != last_address);
         }
 

@@ -1,9 +1,10 @@
 //! The TLS configuration of PostgreSQL connections.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::verify_server_name;
@@ -99,7 +100,7 @@ impl ReloadingTls {
     }
 
     pub(super) fn latest(&self) -> MakeRustlsConnect {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.latest.lock().clone()
     }
 
     /// Reads the files again. Keeps the previous configuration if they are unusable, as they can be during a rotation.
@@ -117,7 +118,7 @@ impl ReloadingTls {
         };
 
         match config {
-            Ok(config) => *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = MakeRustlsConnect::new(config),
+            Ok(config) => *self.latest.lock() = MakeRustlsConnect::new(config),
             Err(error) => tracing::warn!(%error, "cannot read the database's TLS files; using their previous contents"),
         }
     }

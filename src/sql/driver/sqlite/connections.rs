@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rusqlite::{Connection, OpenFlags, Transaction, TransactionBehavior};
 
 use super::errors::failed;
@@ -38,7 +38,7 @@ impl ConnectionPool {
     pub(super) fn acquire(&self) -> Result<FileConnection, BoxError> {
         let (file, name) = file_and_name(&self.path);
         let file_id = std::fs::metadata(file).ok().map(|metadata| (metadata.dev(), metadata.ino()));
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
 
         idle.retain(|idle| idle.file_id == file_id);
 
@@ -61,7 +61,7 @@ impl ConnectionPool {
 
     /// Returns a connection to the pool, or closes it if the pool is full.
     pub(super) fn release(&self, connection: FileConnection) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.len() < self.max_idle {
             idle.push(connection);
         }

@@ -5,8 +5,9 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
 
 use super::coverage::{CoverageEvent, Tally};
 use super::state::{Budget, State};
@@ -131,7 +132,7 @@ impl StateGraph {
     /// Returns a state's ID and whether the state is new.
     fn intern(&self, fingerprint: u128) -> (u32, bool) {
         let shard = &self.shards[(fingerprint >> 64) as usize % SHARDS];
-        let mut ids = shard.lock().expect("the lock is not poisoned");
+        let mut ids = shard.lock();
         let mut new = false;
 
         let id = *ids.entry(fingerprint).or_insert_with(|| {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::node::{Event, FullSyncLimits, LearnerStatus, Ring, WaitsFor};
+use nats_ring::node::{Event, FullSyncLimits, LearnerStatus, LossWaitKind, Ring};
 use nats_ring::testing::{Observed, Observer, TestRing};
 use nats_ring::{
     BoxError, Bytes, Chunks, Grant, NodeName, PartitionId, Release, Request, Service, ServiceError, async_trait,
@@ -383,7 +383,7 @@ async fn partition_with_all_replicas_lost_reports_the_lost_nodes_and_remaining_w
     let first = waits().unwrap();
     let mut lost = first.lost.clone();
     lost.sort();
-    assert_eq!((first.what, lost), (WaitsFor::EmptyStart, had));
+    assert_eq!((first.what, lost), (LossWaitKind::EmptyStart, had));
 
     let remaining = first.remaining_seconds.unwrap();
     assert!((10.0..=11.0).contains(&remaining), "{first:?}");

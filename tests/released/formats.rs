@@ -27,6 +27,7 @@ const CACHE: &str = include_str!("7d474df/formats/cache.txt");
 const CACHE_OF_0_3: &str = include_str!("cc91e76/formats/cache.txt");
 const CACHE_OF_0_4: &str = include_str!("b0e0416/formats/cache.txt");
 const STATE_EXPORT_OF_0_6: &str = include_str!("ce2247e/formats/export-1-state.jsonl");
+const STATE_OF_0_8: &str = include_str!("5defc7d/formats/state.txt");
 
 /// What the release wrote, or read from the one before: kind, name and text.
 fn lines(file: &str) -> Vec<(&str, &str, &str)> {
@@ -247,6 +248,16 @@ async fn every_answer_of_a_releases_cache_is_understood() {
 fn every_golden_line_of_the_cache_of_later_releases_is_still_tested() {
     let current = lines(include_str!("../vectors/formats/cache.txt"));
     for (_, name, text) in [CACHE_OF_0_3, CACHE_OF_0_4].into_iter().flat_map(lines) {
+        assert!(current.iter().any(|line| (line.1, line.2) == (name, text)), "{name} {text}");
+    }
+}
+
+/// The other golden lines of 0.8 are those of earlier releases.
+#[test]
+fn every_golden_line_of_the_state_of_0_8_is_still_tested() {
+    let current = lines(include_str!("../vectors/formats/state.txt"));
+
+    for (_, name, text) in lines(STATE_OF_0_8) {
         assert!(current.iter().any(|line| (line.1, line.2) == (name, text)), "{name} {text}");
     }
 }

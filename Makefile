@@ -7,7 +7,7 @@ export CARGO
 ifeq ($(shell uname),Linux)
 export MALLOC_CONF ?= thp:always,metadata_thp:always
 endif
-DENY_VERSION := 0.19.0
+DENY_VERSION := 0.22.3
 INSTALL ?= nats/install.sh
 TARGET := $(or $(CARGO_TARGET_DIR),$(CARGO_BUILD_TARGET_DIR),target)
 BINARY ?= $(TARGET)/debug/nats-ring

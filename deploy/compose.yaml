@@ -41,7 +41,7 @@ x-node: &node
 services:
   nats:
     <<: *service
-    image: nats:2.14-alpine
+    image: nats:2.15.4-alpine
     command: [--config, /etc/nats/ring.conf]
     volumes: ["nats:/data", "./nats.conf:/etc/nats/ring.conf:ro"]
     healthcheck:

@@ -96,7 +96,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: nats
-          image: nats:2.14-alpine
+          image: nats:2.15.4-alpine
           args: [--config, /etc/nats/ring.conf]
           ports:
             - { name: client, containerPort: 4222 }

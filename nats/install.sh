@@ -3,11 +3,11 @@
 # Nothing outside that folder is changed (but for Homebrew, the last resort). Run it as often as you like.
 set -euo pipefail
 
-SERVER_VERSION=2.15.1   # what is installed where the machine has none
+SERVER_VERSION=2.15.4   # what is installed where the machine has none
 SERVER_MINIMUM=2.11.0   # what the program accepts
 # The newest of the oldest accepted line and of the line before it, one that loses keys, and one with unsafe purges.
 OLD_VERSIONS="2.11.11 2.10.26 2.12.8 2.14.6"
-CLI_VERSION=0.3.0       # the `nats` command line
+CLI_VERSION=0.5.1       # the `nats` command line
 SERVER_RELEASES=${NATS_SERVER_RELEASES:-https://github.com/nats-io/nats-server/releases/download}
 STEP_LIMIT_SECONDS=1800 # no download or build may take longer, even at low priority beside cargo
 

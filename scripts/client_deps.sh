@@ -9,7 +9,7 @@ OPENAPI_CHECKER=schemathesis==4.32.5
 KUBERNETES_CHECKER=kubernetes-validate==1.37.0
 GO_CLIENT="github.com/nats-io/nats.go@v1.56.0 github.com/zeebo/xxh3@v1.2.1"
 JAVASCRIPT_CLIENT="@nats-io/transport-node@3.5.0 @nats-io/jetstream@3.5.0 @node-rs/xxhash@1.7.8"
-PYTHON_FRAMEWORKS="flask==3.1.3 gunicorn==27.0.1 fastapi==0.171.0 uvicorn==0.59.1 openai==3.79.0"
+PYTHON_FRAMEWORKS="flask==3.1.3 gunicorn==27.0.1 fastapi==0.171.0 uvicorn==0.59.1 openai==3.80.0"
 EXPRESS="express@5.3.0 @types/express@5.0.6"
 # The generator and the linter need an older compiler than `make lint` runs.
 TYPESCRIPT="openapi-typescript@7.13.0 typescript@5.9.3 typescript-eslint@8.80.0"

@@ -46,7 +46,8 @@ spec:
   template:
     metadata: { labels: { app: counters, nats-client: "true" } }
     spec:
-      # A sidecar that consumes a stream waits for its worker during a drain.
+      # A sidecar that consumes a stream waits for its worker during a drain. When the machine shuts down, the
+      # kubelet's shutdownGracePeriod applies instead: keep the drain delay plus NATS_RING_JOB_GRACE (20s) below it.
       terminationGracePeriodSeconds: 300
       # Service links would add unrelated variables that have the prefix of the node's settings.
       enableServiceLinks: false

@@ -39,9 +39,9 @@ pub use log::{Log, ReplicatedChange};
 pub use message::{CHUNK_WINDOW, ReplicationRequest, ReplicationResponse};
 pub use peer::{PeerState, Progress};
 
-/// State that checks its invariants in test builds. The implementations are in `validate`.
+/// State that checks its invariants in test builds. This module's implementations are in `validate`.
 #[cfg(feature = "guard-switches")]
-trait Validate {
+pub(crate) trait Validate {
     /// Panics with the name of the first invariant that does not hold.
     fn assert_invariants(&self);
 

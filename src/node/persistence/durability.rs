@@ -11,8 +11,6 @@ use crate::types::PartitionId;
 /// The part of the log's state that only durability depends on.
 #[derive(Debug, Default)]
 pub(super) struct DurabilityState {
-    /// The last ticket that was synced together with a stamp that marks the files as usable.
-    pub(super) durable_ticket: u64,
     /// The partitions with a first checkpoint whose directory entry has not been synced.
     pub(super) unsynced_checkpoints: BTreeSet<PartitionId>,
 }
@@ -42,7 +40,7 @@ impl Wal {
         self.synced().await;
         self.durability_problem().map_or(Ok(()), Err)?;
 
-        let is_log_durable = self.state().durability.durable_ticket >= ticket;
+        let is_log_durable = self.tickets.is_durable(&self.state(), ticket);
         Ok(has_checkpoint.into_iter().map(|has_checkpoint| has_checkpoint && is_log_durable).collect())
     }
 

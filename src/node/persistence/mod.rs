@@ -39,6 +39,7 @@ mod round_schedule;
 mod salvage;
 mod snapshot;
 mod stamp;
+mod tickets;
 mod usage_file;
 mod wal;
 mod wal_writer;

@@ -6,6 +6,7 @@
 //! Runtime threads only queue records, each with a *ticket*, its number in the queue. The writer (see `wal_writer`)
 //! flushes the queue to the file and *releases* the tickets. An acknowledgement waits for that through `Wal::written`.
 //! While the log is behind (see `log_health`), tickets are not released, which slows the writers down.
+//! `tickets` has the counters and their order.
 //!
 //! If the log cannot be written or has been removed, it is *paused*: the files stay, but are marked as outdated until a
 //! round of checkpoints has replaced them all.
@@ -35,7 +36,6 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
@@ -55,6 +55,7 @@ use super::log_health::{LogHealth, LogInput, LogState};
 use super::log_sizes::{LogSizes, SavedSizes};
 use super::rebooted::RebootedReplicas;
 use super::stamp::{Stamp, WalPosition};
+use super::tickets::Tickets;
 use crate::node::base::RingShape;
 use crate::replica::ReplicatedChange;
 use crate::types::{
@@ -148,19 +149,12 @@ pub(in crate::node) struct Wal {
     pub(super) writer: OnceLock<Thread>,
     /// Wakes the task that stands in for `writer` in a simulated process.
     pub(super) has_queued: Notify,
-    /// The last ticket that a flush has taken from the queue.
-    taken: AtomicU64,
-    /// The last ticket that no longer delays an acknowledgement.
-    released: AtomicU64,
-    /// The last ticket that was issued while the queue was long or the log was behind.
-    backlog_ticket: AtomicU64,
+    pub(super) tickets: Tickets,
     on_release: Notify,
     /// Wakes the task that calls `sync` before its interval has passed.
     pub(super) sync_wanted: Notify,
     /// Wakes the task that writes checkpoints before its interval has passed.
     pub(super) checkpoint_wanted: Notify,
-    /// The last ticket that `sync` has covered.
-    synced_ticket: AtomicU64,
     on_sync: Notify,
     /// Each of these serialises one kind of I/O. See the [module](self) for their order.
     flushing: Mutex<()>,
@@ -184,10 +178,6 @@ pub(super) struct WalState {
     queue: Vec<(Arc<LogFile>, Vec<u8>)>,
     /// Empty buffers for `queue`.
     spare_buffers: Vec<Vec<u8>>,
-    /// Counts the records and pauses. An acknowledgement waits until its ticket is released.
-    ticket: u64,
-    /// The last ticket whose flush has returned.
-    flushed_ticket: u64,
     /// The writer does not look at the queue again until it is woken.
     pub(super) is_writer_asleep: bool,
     /// Where the next record will be written.
@@ -212,11 +202,6 @@ pub(super) struct WalState {
 }
 
 impl WalState {
-    /// The oldest ticket that is queued or being flushed.
-    pub(super) fn first_unflushed(&self) -> Option<u64> {
-        (self.flushed_ticket < self.ticket).then_some(self.flushed_ticket + 1)
-    }
-
     /// The size of all logs, including the queued records.
     pub(super) fn log_bytes(&self) -> u64 {
         let current_bytes = if self.file.is_some() { self.end.bytes } else { 0 };
@@ -284,7 +269,7 @@ impl Wal {
         state.health.handle(input);
 
         if was_behind && state.health.state() != LogState::Behind {
-            self.release(state.flushed_ticket);
+            self.release(self.tickets.last_flushed(state));
         }
 
         let alert = state.health.alert();
@@ -363,7 +348,7 @@ impl Wal {
         let mut state = self.state();
 
         self.append(&mut state, &record);
-        state.ticket
+        self.tickets.last_issued(&state)
     }
 
     /// Logs that the replica was dropped.
@@ -433,11 +418,8 @@ impl Wal {
 
     /// Adds a ticket, and ensures that a flush follows even if no acknowledgement waits for it.
     fn issue_ticket(&self, state: &mut WalState) {
-        state.ticket += 1;
-
-        if state.queued_bytes() > BACKLOG_BYTES || state.health.state() == LogState::Behind {
-            self.backlog_ticket.store(state.ticket, Ordering::SeqCst);
-        }
+        let is_backlog = state.queued_bytes() > BACKLOG_BYTES || state.health.state() == LogState::Behind;
+        self.tickets.issue(state, is_backlog);
 
         if state.is_writer_asleep {
             state.is_writer_asleep = false;
@@ -481,7 +463,7 @@ impl Wal {
     pub(super) fn abandon_stalled_write(&self) -> u64 {
         let mut state = self.state();
         self.pause(&mut state, &io::Error::other("a write has stalled"));
-        state.ticket
+        self.tickets.last_issued(&state)
     }
 
     /// Pauses the log, because a flush that has panicked may have lost records.
@@ -490,33 +472,38 @@ impl Wal {
     }
 
     pub(super) fn release(&self, ticket: u64) {
-        self.released.fetch_max(ticket, Ordering::SeqCst);
+        self.tickets.mark_released(ticket);
         self.on_release.notify_waiters();
     }
 
     /// The ticket that covers all records so far.
     pub(in crate::node) fn last_ticket(&self) -> u64 {
-        self.state().ticket
+        self.tickets.last_issued(&self.state())
+    }
+
+    /// The oldest ticket that is queued or being flushed.
+    pub(super) fn first_unflushed(&self) -> Option<u64> {
+        self.tickets.first_unflushed(&self.state())
     }
 
     /// Completes when the records up to `ticket` would survive a kill, or the log is paused. Returns `None` if that is
     /// already so. The flush is requested when the future is first polled, so all records until then share one write.
     pub(in crate::node) fn written(self: &Arc<Self>, ticket: u64) -> Option<BoxFuture<'static, ()>> {
-        if self.is_released(ticket) {
+        if self.tickets.is_released(ticket) {
             return None;
         }
 
         let wal = Arc::clone(self);
         Some(Box::pin(async move {
-            if wal.taken.load(Ordering::SeqCst) < ticket {
+            if !wal.tickets.is_taken(ticket) {
                 wal.unpark_writer();
             }
 
-            while !wal.is_released(ticket) {
+            while !wal.tickets.is_released(ticket) {
                 // Created before the second check, so that a release just after it is not missed.
                 let on_release = wal.on_release.notified();
 
-                if !wal.is_released(ticket) {
+                if !wal.tickets.is_released(ticket) {
                     on_release.await;
                 }
             }
@@ -525,11 +512,7 @@ impl Wal {
 
     /// Like `written`, but `None` while the log keeps up with the records.
     pub(in crate::node) fn backlog_written(self: &Arc<Self>) -> Option<BoxFuture<'static, ()>> {
-        self.written(self.backlog_ticket.load(Ordering::SeqCst))
-    }
-
-    fn is_released(&self, ticket: u64) -> bool {
-        self.released.load(Ordering::SeqCst) >= ticket
+        self.written(self.tickets.last_backlog())
     }
 
     /// Requests a sync, and completes when all records so far would survive a power failure, or the log is paused.
@@ -539,7 +522,7 @@ impl Wal {
             // Created before the check, so that a sync just after it is not missed.
             let on_sync = self.on_sync.notified();
 
-            if self.synced_ticket.load(Ordering::SeqCst) >= ticket || self.state().file.is_none() {
+            if self.tickets.is_synced(ticket) || self.state().file.is_none() {
                 return;
             }
 
@@ -584,8 +567,6 @@ impl Wal {
             unsynced_file: None,
             queue: Vec::new(),
             spare_buffers: Vec::new(),
-            ticket: 0,
-            flushed_ticket: 0,
             is_writer_asleep: false,
             end: WalPosition { log: number, bytes: (MAGIC.len() + record.len()) as u64 },
             header,
@@ -605,13 +586,10 @@ impl Wal {
             state: Mutex::new(state),
             writer: OnceLock::new(),
             has_queued: Notify::new(),
-            taken: AtomicU64::new(0),
-            released: AtomicU64::new(0),
-            backlog_ticket: AtomicU64::new(0),
+            tickets: Tickets::default(),
             on_release: Notify::new(),
             sync_wanted: Notify::new(),
             checkpoint_wanted: Notify::new(),
-            synced_ticket: AtomicU64::new(0),
             on_sync: Notify::new(),
             flushing: Mutex::default(),
             syncing: Mutex::default(),
@@ -628,10 +606,10 @@ impl Wal {
         let _flushing = self.flushing.lock();
         let mut state = self.state();
         let mut queue = std::mem::take(&mut state.queue);
-        let ticket = state.ticket;
+        let ticket = self.tickets.last_issued(&state);
         drop(state);
 
-        self.taken.store(ticket, Ordering::SeqCst);
+        self.tickets.mark_taken(ticket);
         let write = |(log, bytes): &(Arc<LogFile>, Vec<u8>)| {
             self.alert.check_injected_fault()?;
             log.append(bytes)
@@ -654,7 +632,7 @@ impl Wal {
         }
 
         let mut state = self.state();
-        state.flushed_ticket = ticket;
+        self.tickets.mark_flushed(&state, ticket);
         self.check_limits(&mut state);
 
         let is_behind = state.health.state() == LogState::Behind;
@@ -681,7 +659,7 @@ impl Wal {
         let previous_file = state.unsynced_file.take();
         let current_file = state.file.clone();
         let end = state.end;
-        let ticket = state.ticket;
+        let ticket = self.tickets.last_issued(&state);
         let was_outdated = state.health.is_outdated();
         self.report_in(&mut state, LogInput::SyncBegan);
         drop(state);
@@ -708,11 +686,11 @@ impl Wal {
         self.report_in(&mut state, LogInput::SyncEnded { is_stamp_saved });
 
         if is_stamp_saved && !was_outdated && !state.health.is_outdated() {
-            state.durability.durable_ticket = ticket;
+            self.tickets.mark_durable(&state, ticket);
         }
         drop(state);
 
-        self.synced_ticket.fetch_max(ticket, Ordering::SeqCst);
+        self.tickets.mark_synced(ticket);
         self.on_sync.notify_waiters();
 
         is_logging

@@ -56,7 +56,7 @@ fn start_writer(wal: &Arc<Wal>) -> io::Result<()> {
 fn run_writer(weak_wal: &Weak<Wal>) {
     while let Some(wal) = weak_wal.upgrade() {
         let mut state = wal.state();
-        let is_idle = state.first_unflushed().is_none();
+        let is_idle = wal.tickets.first_unflushed(&state).is_none();
         state.is_writer_asleep = is_idle;
         drop(state);
 
@@ -79,7 +79,7 @@ async fn watch_for_stalls(wal: &Arc<Wal>, process: &Process) {
     loop {
         tokio::time::sleep(STALL_CHECK_INTERVAL).await;
 
-        let Some(ticket) = wal.state().first_unflushed() else { continue };
+        let Some(ticket) = wal.first_unflushed() else { continue };
         watch_flush(wal, process, ticket).await;
     }
 }
@@ -90,7 +90,7 @@ async fn watch_flush(wal: &Arc<Wal>, process: &Process, ticket: u64) {
     let mut waited = Duration::ZERO;
     let mut is_marked = false;
 
-    while wal.state().first_unflushed() == Some(ticket) {
+    while wal.first_unflushed() == Some(ticket) {
         if waited >= WRITE_TIMEOUT {
             let last_ticket = wal.abandon_stalled_write();
 

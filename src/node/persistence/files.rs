@@ -307,14 +307,11 @@ impl DataDir {
         Ok(())
     }
 
-    /// The space that this user can still fill, if the file system says.
+    /// The space that any user can still fill, if the file system says.
     pub(super) fn free_bytes(&self) -> Option<u64> {
         // Only a directory shows its project's quota.
         let space = rustix::fs::statvfs(self.existing_folder()).ok()?;
-        let free_blocks = if rustix::process::geteuid().is_root() { space.f_bfree } else { space.f_bavail };
-
-        // Some virtual file systems report no blocks at all.
-        (space.f_blocks > 0).then(|| free_blocks.saturating_mul(space.f_frsize))
+        available_bytes(&space)
     }
 
     /// Fails if this user could not create that many files. Writes nothing.
@@ -449,6 +446,13 @@ impl DataDir {
     }
 }
 
+/// Even for root, this leaves out the reserved blocks: ext4 keeps some of them from everyone, and root in a user
+/// namespace gets none.
+fn available_bytes(space: &rustix::fs::StatVfs) -> Option<u64> {
+    // Some virtual file systems report no blocks at all.
+    (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))
+}
+
 /// Whether a running node replaces or removes the file `<ring>.<node>.<suffix>`.
 fn is_written_by_node(suffix: &str) -> bool {
     match suffix.split_once('.') {
@@ -479,6 +483,18 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reserved_blocks_do_not_count_as_free_space() -> io::Result<()> {
+        let mut space = rustix::fs::statvfs(".")?;
+        space.f_frsize = 4096;
+        space.f_blocks = 300_000;
+        space.f_bfree = 4098;
+        space.f_bavail = 2;
+
+        assert_eq!(available_bytes(&space), Some(8192));
+        Ok(())
+    }
 
     #[test]
     fn the_error_for_a_broken_link_names_its_target() -> io::Result<()> {

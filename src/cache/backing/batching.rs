@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::backing_store::WriteMode;
 use crate::cache::storage::outbox::{DueWrite, HeldKeys, Keys};
-use crate::types::{Time, Version};
+use crate::types::{Backoff, Time, Version};
 
 /// Maximum writes per window.
 const WINDOW_MAX_WRITES: usize = 500;
@@ -24,7 +24,7 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const HURRIED_PAUSE_DIVISOR: u32 = 4;
 
 pub(super) fn next_backoff(previous: Option<Duration>) -> Duration {
-    previous.map_or(MIN_BACKOFF, |backoff| (backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF))
+    Backoff::new(MIN_BACKOFF, MAX_BACKOFF).delay_following(previous.unwrap_or_default())
 }
 
 /// The indices of the last write of each key, in order.

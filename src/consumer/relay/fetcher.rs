@@ -18,7 +18,7 @@ use super::wire::{FetchOutcome, FetchRequest, FetchResponse, RelayRequest, fetch
 use crate::consumer::context::PartitionContext;
 use crate::rpc::{Message, RequestError};
 use crate::service::BoxError;
-use crate::types::{BinaryError, CollectByInsertion, PartitionId};
+use crate::types::{Backoff, BinaryError, CollectByInsertion, PartitionId};
 
 /// The timeout doubles after each one, because a late response is usually queued on a slow link.
 const TIMEOUT_MIN: Duration = Duration::from_secs(3);
@@ -160,7 +160,7 @@ impl Fetcher {
             };
 
             if let Some(RequestError::Timeout(..)) = error.downcast_ref() {
-                limit = TIMEOUT_MAX.min(limit * 2);
+                limit = Backoff::new(TIMEOUT_MIN, TIMEOUT_MAX).delay_following(limit);
             }
 
             partitions.values().for_each(|partition| partition.cursor().needs_report = true);

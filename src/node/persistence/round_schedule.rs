@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::Time;
+use crate::types::{Backoff, Time};
 
 /// Deleted entries leave the disk within this time, even if the node restarts more often than its interval.
 const LOG_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -29,12 +29,13 @@ pub(super) struct RoundSchedule {
     interval: Duration,
     next_periodic_at: Time,
     next_retry_at: Time,
-    retry_delay: Duration,
+    retry_backoff: Backoff,
 }
 
 impl RoundSchedule {
     pub(super) fn new(now: Time, interval: Duration) -> Self {
-        Self { interval, next_periodic_at: now + interval, next_retry_at: now, retry_delay: RETRY_DELAY_MIN }
+        let retry_backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        Self { interval, next_periodic_at: now + interval, next_retry_at: now, retry_backoff }
     }
 
     /// Skips a periodic round if nothing has changed.
@@ -60,11 +61,10 @@ impl RoundSchedule {
         }
 
         if now.since(self.next_retry_at) >= CALM_PERIOD {
-            self.retry_delay = RETRY_DELAY_MIN;
+            self.retry_backoff.reset();
         }
 
-        self.next_retry_at = now + self.retry_delay;
-        self.retry_delay = (self.retry_delay * 2).min(RETRY_DELAY_MAX);
+        self.next_retry_at = now + self.retry_backoff.next_delay();
     }
 }
 

@@ -17,7 +17,7 @@ use super::ring_facts::RingFacts;
 use super::wire::DurabilityResponse;
 use crate::node::base::Supervisor;
 use crate::node::persistence::Wal;
-use crate::types::{Epoch, NodeId, PartitionId, Version};
+use crate::types::{Backoff, Epoch, NodeId, PartitionId, Version};
 
 /// Why a node cannot make anything durable.
 pub(super) const NO_LOG: &str = "it has no write-ahead log; start it with --data-dir";
@@ -298,7 +298,7 @@ impl DiskSyncs {
                 Some(Err(reason)) => Some(reason),
                 None => {
                     let is_stalled = timeout >= STALLED_AFTER;
-                    timeout = (timeout * 2).min(DISK_SYNC_TIMEOUT);
+                    timeout = Backoff::new(MIN_TIMEOUT, DISK_SYNC_TIMEOUT).delay_following(timeout);
                     (is_stalled || has_problem).then(|| "it does not complete a sync of its log".to_owned())
                 }
             };

@@ -12,7 +12,7 @@ use super::handler::{StatefulWorker, WorkerHealth};
 use crate::sidecar::process::WorkerProcess;
 use crate::sidecar::supervisor::{STARTUP_PROBE_INTERVAL, describe_slow_start, exited, start_worker};
 use crate::sidecar::worker::{PROBE_INTERVAL, ProbeError};
-use crate::types::{BootClock, Clock, Time};
+use crate::types::{Backoff, BootClock, Clock, Time};
 
 /// The delay before a restart doubles up to this. A worker that has run for this long is restarted at once.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ impl StatefulSupervisor {
             }
 
             self.restart(delay, &reason).await;
-            delay = (delay * 2).clamp(PROBE_INTERVAL, RESTART_DELAY_MAX);
+            delay = Backoff::new(PROBE_INTERVAL, RESTART_DELAY_MAX).delay_following(delay);
             is_starting = true;
         }
     }

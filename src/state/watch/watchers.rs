@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::cursor::Cursor;
 use super::event::{ReplyEvent, SharedEvent};
 use super::wire::WatchedRead;
-use crate::types::Time;
 use crate::types::guard::{self, Guard};
+use crate::types::{Backoff, Time};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -132,7 +132,9 @@ impl WatcherGroup {
 
     fn next_retry_delay(&self) -> Duration {
         match self.last_read {
-            Some(LastRead::Failed { retry_delay, .. }) => RETRY_DELAY_MAX.min(retry_delay * 2),
+            Some(LastRead::Failed { retry_delay, .. }) => {
+                Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX).delay_following(retry_delay)
+            }
             Some(LastRead::Decided { .. }) | None => RETRY_DELAY_MIN,
         }
     }

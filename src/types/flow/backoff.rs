@@ -22,7 +22,7 @@ impl Backoff {
     }
 
     pub(crate) fn double(&mut self) {
-        self.delay = self.delay.saturating_mul(2).min(self.max);
+        self.delay = self.delay_following(self.delay);
     }
 
     /// Returns the current delay, and doubles the following one.
@@ -34,6 +34,11 @@ impl Backoff {
 
     pub(crate) fn reset(&mut self) {
         self.delay = self.first;
+    }
+
+    /// Twice `previous`, within the limits. For callers that store the delay themselves.
+    pub(crate) fn delay_following(&self, previous: Duration) -> Duration {
+        previous.saturating_mul(2).max(self.first).min(self.max)
     }
 
     /// The first delay, doubled this many times. For callers that count their failures themselves.
@@ -57,6 +62,15 @@ mod tests {
 
         backoff.reset();
         assert_eq!(backoff.delay(), FIRST);
+    }
+
+    #[test]
+    fn a_stored_delay_doubles_within_the_limits() {
+        let backoff = Backoff::new(FIRST, MAX);
+        let delays =
+            [Duration::ZERO, FIRST, MAX, Duration::MAX].map(|delay| backoff.delay_following(delay).as_millis());
+
+        assert_eq!(delays, [100, 200, 500, 500]);
     }
 
     #[test]

@@ -38,8 +38,8 @@ pub(in crate::rpc) fn relay_subject(
     let incarnation = relay_node.incarnation.token();
     let client = BASE64.encode(reply);
 
-    let mut digits = itoa::Buffer::new();
-    let partition = digits.format(partition.get());
+    let mut digits = core::fmt::NumBuffer::new();
+    let partition = partition.get().format_into(&mut digits);
 
     [ring, ".node.", node, ".", incarnation.as_str(), ".", TOKEN_PREFIX, partition, "-", client.as_str()].concat()
 }

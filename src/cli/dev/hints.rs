@@ -83,8 +83,8 @@ fn with_comment(command: String, comment: &str) -> String {
 
 /// A path as one shell word.
 fn quoted(path: &str) -> String {
-    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-+".contains(c));
-    if is_plain { path.to_owned() } else { format!("'{}'", path.replace('\'', r"'\''")) }
+    // Only a NUL cannot be quoted, and a path has none.
+    shlex::try_quote(path).unwrap_or_default().into_owned()
 }
 
 /// Flags that a second terminal needs to reach this ring.

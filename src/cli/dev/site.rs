@@ -95,7 +95,8 @@ impl SiteHandler {
 
     async fn read_file(&self, path: &str) -> Option<Response> {
         let file = self.directory.join(file_name(path)?);
-        let headers = [(CONTENT_TYPE, media_type(&file)), (CACHE_CONTROL, "no-store")];
+        let content_type = content_type(&file);
+        let headers = [(CONTENT_TYPE, content_type.as_str()), (CACHE_CONTROL, "no-store")];
         let content = tokio::task::spawn_blocking(move || std::fs::read(file)).await.ok()?.ok()?;
 
         Some((headers, content).into_response())
@@ -169,23 +170,29 @@ fn file_name(path: &str) -> Option<PathBuf> {
     Some(if path.ends_with('/') { name.join("index.html") } else { name })
 }
 
-/// Browsers recognise images and fonts by their content.
-fn media_type(file: &Path) -> &'static str {
-    match file.extension().and_then(|extension| extension.to_str()) {
-        Some("html") => "text/html; charset=utf-8",
-        Some("css") => "text/css; charset=utf-8",
-        Some("js" | "mjs") => "text/javascript; charset=utf-8",
-        Some("txt") => "text/plain; charset=utf-8",
-        Some("json") => "application/json",
-        Some("svg") => "image/svg+xml",
-        Some("wasm") => "application/wasm",
-        _ => "application/octet-stream",
-    }
+fn content_type(file: &Path) -> String {
+    let media_type = mime_guess::from_path(file).first_or_octet_stream();
+    let charset = if media_type.type_() == mime::TEXT { "; charset=utf-8" } else { "" };
+
+    format!("{media_type}{charset}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_extension_selects_the_content_type() {
+        for (file, expected) in [
+            ("INDEX.HTML", "text/html; charset=utf-8"),
+            ("a.js", "text/javascript; charset=utf-8"),
+            ("a.wasm", "application/wasm"),
+            ("a.png", "image/png"),
+            ("a", "application/octet-stream"),
+        ] {
+            assert_eq!(content_type(Path::new(file)), expected);
+        }
+    }
 
     #[test]
     fn only_visible_files_within_the_directory_are_served() {

@@ -45,10 +45,9 @@ pub(in crate::consumer) fn check_stream_name(name: &str) -> Result<(), ConsumerE
     Err(ConsumerError::unsuitable(problem, "use up to 255 bytes without spaces, dots, wildcards or slashes"))
 }
 
-/// Quotes the text for a shell, if necessary.
+/// Quotes the text for a shell, if necessary. No shell accepts a NUL, so text with one is only escaped.
 pub(in crate::consumer) fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    shlex::try_quote(text).map_or_else(|_| format!("{text:?}"), String::from)
 }
 
 impl StreamInfo {

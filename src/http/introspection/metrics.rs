@@ -27,6 +27,8 @@ pub(in crate::http) fn negotiate_format(request: &HeaderMap, open_metrics: Strin
 
 /// Converts OpenMetrics text to the Prometheus text format. The samples are the same, but a counter's `HELP` and `TYPE`
 /// lines name it with its `_total` suffix.
+///
+/// prometheus-client's own encoder for this format would write the bucket `le="1.0"` as `le="1"`, which is another series.
 fn prometheus_text(open_metrics: &str) -> String {
     let counters: Vec<&str> =
         open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();

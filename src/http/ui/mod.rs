@@ -67,15 +67,14 @@ fn redirect(location: &'static str) -> Response {
 
 fn asset(path: &str) -> Option<Response> {
     let (_, content) = ASSETS.iter().find(|(known, _)| *known == path)?;
-    let content_type = match path.rsplit_once('.') {
-        Some((_, "js")) => "text/javascript; charset=utf-8",
-        Some((_, "css")) => "text/css; charset=utf-8",
-        Some((_, "svg")) => "image/svg+xml",
-        _ => "text/html; charset=utf-8",
-    };
+
+    // Only the page has no extension.
+    let media_type = mime_guess::from_path(path).first_or(mime::TEXT_HTML);
+    let charset = if media_type.type_() == mime::TEXT { "; charset=utf-8" } else { "" };
+    let content_type = format!("{media_type}{charset}");
 
     let headers = [
-        (header::CONTENT_TYPE, content_type),
+        (header::CONTENT_TYPE, content_type.as_str()),
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         // An upgrade changes the files and keeps their names.
@@ -87,6 +86,21 @@ fn asset(path: &str) -> Option<Response> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn each_kind_of_asset_has_its_content_type() {
+        for (path, expected) in [
+            ("/ui", "text/html; charset=utf-8"),
+            ("/ui/main.js", "text/javascript; charset=utf-8"),
+            ("/ui/style.css", "text/css; charset=utf-8"),
+            ("/ui/icon.svg", "image/svg+xml"),
+        ] {
+            assert!(
+                super::asset(path).is_some_and(|response| response.headers()["content-type"] == expected),
+                "{path}"
+            );
+        }
+    }
+
     #[test]
     fn the_assets_have_at_most_150_kb() {
         assert!(super::ASSETS.iter().map(|(_, content)| content.len()).sum::<usize>() <= 150_000);

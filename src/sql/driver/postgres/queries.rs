@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use deadpool::Runtime;
 use deadpool::managed::{Object, Pool, PoolError};
 use futures::StreamExt;
@@ -404,16 +405,9 @@ fn column_value(row: &Row) -> Result<ColumnValue, BoxError> {
                 .strip_prefix("\\x")
                 .ok_or("bytea values use the escape format; set bytea_output = hex for this role")?;
 
-            ColumnValue::Bytes(from_hex(digits)?)
+            let decoded = HEXLOWER_PERMISSIVE.decode(digits.as_bytes());
+            ColumnValue::Bytes(decoded.map_err(|_| "a bytea value is not valid hexadecimal")?)
         }
         _ => ColumnValue::Text(text),
     })
-}
-
-fn from_hex(text: &str) -> Result<Vec<u8>, BoxError> {
-    let digit =
-        |byte: u8| (byte as char).to_digit(16).map(|digit| digit as u8).ok_or("a bytea value is not valid hexadecimal");
-    let (pairs, _) = text.as_bytes().as_chunks();
-
-    pairs.iter().map(|&[high, low]| Ok(digit(high)? << 4 | digit(low)?)).collect()
 }

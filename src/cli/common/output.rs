@@ -7,6 +7,8 @@ use std::io::{self, IsTerminal, Write};
 use anstyle::Style;
 use clap::ColorChoice;
 use serde::Serialize;
+use textwrap::{Options, WordSeparator, WordSplitter, WrapAlgorithm};
+use unicode_width::UnicodeWidthStr;
 
 use super::exit::CliError;
 use crate::types::truncate;
@@ -77,20 +79,26 @@ pub(in crate::cli) fn one_line(text: &str) -> String {
     text.chars().map(escape).collect()
 }
 
-/// Breaks `text` at spaces into lines of at most `width` characters. A label such as `[env:` stays with its value.
+/// Breaks `text` at spaces into lines of at most `width` columns. A label such as `[env:` stays with its value.
 pub(in crate::cli) fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    let mut words = text.split_whitespace();
-    while let Some(word) = words.next() {
-        let value = if word.starts_with('[') && word.ends_with(':') { words.next() } else { None };
-        let word = value.map_or_else(|| word.to_owned(), |value| format!("{word} {value}"));
-        match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => *line += &format!(" {word}"),
-            _ => lines.push(word),
-        }
+    const NO_BREAK_SPACE: &str = "\u{a0}";
+
+    let is_label = |word: &str| word.starts_with('[') && word.ends_with(':');
+    let with_space = |word| [word, if is_label(word) { NO_BREAK_SPACE } else { " " }];
+    let paragraph: String = text.split_whitespace().flat_map(with_space).collect();
+    if paragraph.is_empty() {
+        return Vec::new();
     }
 
-    lines
+    // A flag or a URL must stay in one piece.
+    let options = Options::new(width)
+        .break_words(false)
+        .word_separator(WordSeparator::AsciiSpace)
+        .word_splitter(WordSplitter::NoHyphenation)
+        .wrap_algorithm(WrapAlgorithm::FirstFit);
+    let lines = textwrap::wrap(paragraph.trim_end(), options);
+
+    lines.iter().map(|line| line.replace(NO_BREAK_SPACE, " ")).collect()
 }
 
 /// How an [`Output`] formats what it writes. The default is plain text.
@@ -257,13 +265,13 @@ impl Table {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let cells = |column: usize| self.rows.iter().filter_map(move |row| row.get(column));
         let widths: Vec<usize> =
-            (0..columns).map(|c| cells(c).map(|cell| cell.text.chars().count()).max().unwrap_or(0)).collect();
+            (0..columns).map(|c| cells(c).map(|cell| cell.text.width()).max().unwrap_or(0)).collect();
         let right_aligned: Vec<bool> = (0..columns).map(|c| cells(c).any(|cell| cell.right_aligned)).collect();
 
         let line = |row: &Vec<TableCell>| {
             let mut line = String::new();
             for (column, cell) in row.iter().enumerate() {
-                let padding = widths[column] - cell.text.chars().count();
+                let padding = widths[column] - cell.text.width();
                 let style = cell.style;
                 let text = if colour { format!("{style}{}{style:#}", cell.text) } else { cell.text.clone() };
                 let (before, after) = if right_aligned[column] { (padding, 0) } else { (0, padding) };
@@ -345,6 +353,22 @@ pub(in crate::cli) mod tests {
     #[test]
     fn columns_line_up_and_numbers_are_right_aligned() {
         assert_eq!(table().lines(false), ["node    held", "a          7", "longer    21"]);
+    }
+
+    #[test]
+    fn wide_and_combining_characters_are_padded_by_their_width() {
+        let mut table = Table::titled(&["key", "n"]);
+        table.row(vec!["東京".into(), TableCell::number(1)]);
+        table.row(vec!["e\u{301}".into(), TableCell::number(2)]);
+
+        assert_eq!(table.lines(false), ["key   n", "東京  1", "e\u{301}     2"]);
+    }
+
+    #[test]
+    fn wrapping_breaks_only_between_words() {
+        assert_eq!(wrap(" a\n b  --drain-delay c", 8), ["a b", "--drain-delay", "c"]);
+        assert_eq!(wrap("東京 大阪", 8), ["東京", "大阪"]);
+        assert!(wrap(" ", 8).is_empty());
     }
 
     #[test]

@@ -96,19 +96,25 @@ pub(crate) fn memory_limit() -> Option<u64> {
     lowest_limit(Path::new(CGROUP_ROOT), &cgroups)
 }
 
-/// The memory of the whole machine.
+/// The memory of the whole machine. `procfs::Meminfo` would fail under gVisor, which omits fields that it requires.
 pub(crate) fn machine_memory_bytes() -> Option<u64> {
     field_bytes(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
 }
 
 /// The resident set size of this process. Unlike the limits, it comes from counters that the kernel reads without
 /// waiting, so a runtime thread may call this.
+#[cfg(target_os = "linux")]
 pub(crate) fn resident_bytes() -> Option<u64> {
-    // It is read ten times a second, and this file is much cheaper to produce than `status`.
-    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: u64 = statm.split_whitespace().nth(1)?.parse().ok()?;
+    use procfs::FromRead;
 
-    Some(pages * rustix::param::page_size() as u64)
+    // It is read ten times a second, and this file is much cheaper to produce than `status`.
+    let statm = procfs::process::StatM::from_file("/proc/self/statm").ok()?;
+    Some(statm.resident * procfs::page_size())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn resident_bytes() -> Option<u64> {
+    None
 }
 
 /// Parses a line such as `MemTotal:  100 kB`.

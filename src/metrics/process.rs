@@ -2,8 +2,6 @@
 //!
 //! The process metrics come from `/proc`, and are omitted if it cannot be read, as on systems other than Linux.
 
-use std::sync::OnceLock;
-
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
@@ -35,39 +33,29 @@ pub(super) fn registry() -> Registry {
 }
 
 /// Process start in seconds since the Unix epoch: the boot time plus the process's start offset. Computed once.
+#[cfg(target_os = "linux")]
 pub(super) fn start_seconds() -> Option<f64> {
-    static START: OnceLock<Option<f64>> = OnceLock::new();
+    static START: std::sync::OnceLock<Option<f64>> = std::sync::OnceLock::new();
 
     *START.get_or_init(|| {
-        let system_stat = std::fs::read_to_string("/proc/stat");
-        let process_stat = std::fs::read_to_string("/proc/self/stat");
-        parse_start_time(&system_stat.ok()?, &process_stat.ok()?, rustix::param::clock_ticks_per_second())
+        let boot_seconds = procfs::boot_time_secs().ok()?;
+        let stat = procfs::process::Process::myself().ok()?.stat().ok()?;
+
+        Some(boot_seconds as f64 + stat.starttime as f64 / procfs::ticks_per_second() as f64)
     })
 }
 
-fn parse_start_time(system_stat: &str, process_stat: &str, ticks_per_second: u64) -> Option<f64> {
-    let boot_seconds: u64 = system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-
-    // The start time is field 22 (see proc(5)), which is the 20th after the program name. The name is in parentheses
-    // and may contain any character.
-    let (_, fields) = process_stat.rsplit_once(") ")?;
-    let start_ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
-    Some(boot_seconds as f64 + start_ticks as f64 / ticks_per_second as f64)
+#[cfg(not(target_os = "linux"))]
+pub(super) fn start_seconds() -> Option<f64> {
+    None
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn start_time_is_parsed_from_proc_files() {
-        let process_stat = "7 (a ) b) S 1 7 7 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 9 0 250 1000 5";
-        assert_eq!(parse_start_time("cpu 1 2\nbtime 1700000000\n", process_stat, 100), Some(1_700_000_002.5));
-        assert_eq!(parse_start_time("", process_stat, 100), None);
-    }
-
-    #[cfg(target_os = "linux")]
     #[test]
     fn memory_start_time_and_version_are_exported() {
         #[allow(clippy::disallowed_methods)] // The metric is wall-clock time.

@@ -3,12 +3,12 @@
 //! A process group would not do, because `timeout`, `sudo` and shells with job control start groups of their own.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpgid, getpid, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait};
 
+use super::process_table::{children_by_parent, dies_late, has_pending_sigterm, is_busy};
 use crate::cli::common::exit::{CliError, Code};
 use crate::types::{BootClock, Clock, Time};
 
@@ -19,35 +19,10 @@ const KILL_ROUNDS_MAX: u32 = 250;
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(2);
 const SUSPEND_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The fields of `/proc/PID/stat` that are needed here.
-#[derive(Debug, PartialEq, Eq)]
-struct ProcessStat {
-    state: char,
-    parent: i32,
-    group: i32,
-}
-
-/// What `/proc/PID/status` says about SIGTERM.
-#[derive(Debug, PartialEq, Eq)]
-struct SigtermStatus {
-    is_blocked: bool,
-    is_caught: bool,
-    is_pending: bool,
-}
-
 /// Makes this process the parent of its orphaned descendants, which it could otherwise not find. Only Linux can.
 pub(super) fn adopt_orphans() {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
-}
-
-/// The process group, which is 0 if its leader is outside this PID namespace. rustix cannot represent that.
-pub(super) fn group_of(process: Pid) -> Option<i32> {
-    if cfg!(target_os = "linux") {
-        return read_stat(Path::new(&format!("/proc/{}", process.as_raw_pid()))).map(|stat| stat.group);
-    }
-
-    getpgid(Some(process)).ok().map(Pid::as_raw_pid)
 }
 
 /// Sends SIGTERM to each descendant once. A second round would also hit the processes that a cleanup starts.
@@ -80,17 +55,9 @@ pub(super) async fn terminate_all(known_child: Option<Pid>, kill_deadline: Time)
     resume(&signalled);
 }
 
-/// Whether the process blocks SIGTERM without having a handler for it.
-fn dies_late(process: Pid) -> bool {
-    read_sigterm_status(process).is_some_and(|status| status.is_blocked && !status.is_caught)
-}
-
 /// Waits until each process has died of its SIGTERM, or has accepted it by `sigwait`.
 async fn wait_for_delivery(processes: &[Pid], deadline: Time) {
-    let is_waiting = |process: &Pid| {
-        let is_pending = read_sigterm_status(*process).is_some_and(|status| status.is_pending);
-        is_pending || is_busy(*process)
-    };
+    let is_waiting = |process: &Pid| has_pending_sigterm(*process) || is_busy(*process);
 
     while processes.iter().any(is_waiting) && BootClock.now() < deadline {
         tokio::time::sleep(SUSPEND_INTERVAL).await;
@@ -129,14 +96,6 @@ async fn suspend_others(known_child: Option<Pid>, signalled: &[Pid], resumed: &[
 
         tokio::time::sleep(SUSPEND_INTERVAL).await;
     }
-}
-
-/// Whether one of its threads is running or in an uninterruptible wait.
-fn is_busy(process: Pid) -> bool {
-    let directory = format!("/proc/{}/task", process.as_raw_pid());
-    let mut threads = std::fs::read_dir(directory).into_iter().flatten().flatten();
-
-    threads.any(|thread| matches!(read_stat(&thread.path()), Some(ProcessStat { state: 'R' | 'D', .. })))
 }
 
 /// Leaves out the descendants of `pruned`. Without `/proc`, this finds only `known_child`.
@@ -190,62 +149,6 @@ pub(super) async fn kill_all(
     Err(CliError::new(Code::Unknown, "cannot kill the command, which may run as another user"))
 }
 
-fn children_by_parent() -> BTreeMap<i32, Vec<i32>> {
-    let mut children = BTreeMap::<i32, Vec<i32>>::new();
-
-    for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(process) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-
-        if let Some(stat) = read_stat(&entry.path()) {
-            children.entry(stat.parent).or_default().push(process);
-        }
-    }
-
-    children
-}
-
-fn read_stat(directory: &Path) -> Option<ProcessStat> {
-    let stat = std::fs::read(directory.join("stat")).ok()?;
-    parse_stat(&String::from_utf8_lossy(&stat))
-}
-
-/// Parses `PID (NAME) STATE PARENT GROUP ...`, in which the name can have spaces and brackets.
-fn parse_stat(stat: &str) -> Option<ProcessStat> {
-    let (_, after_name) = stat.rsplit_once(") ")?;
-    let mut fields = after_name.split(' ');
-
-    let state = fields.next()?.parse().ok()?;
-    let parent = fields.next()?.parse().ok()?;
-    let group = fields.next()?.parse().ok()?;
-
-    Some(ProcessStat { state, parent, group })
-}
-
-fn read_sigterm_status(process: Pid) -> Option<SigtermStatus> {
-    let status = std::fs::read(format!("/proc/{}/status", process.as_raw_pid())).ok()?;
-    parse_sigterm_status(&String::from_utf8_lossy(&status))
-}
-
-/// `None` for a zombie, which keeps showing the signal that ended it.
-fn parse_sigterm_status(status: &str) -> Option<SigtermStatus> {
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-
-    if field("State:")?.starts_with('Z') {
-        return None;
-    }
-
-    let has_sigterm = |name: &str| {
-        let signals = u128::from_str_radix(field(name)?, 16).ok()?;
-        Some(signals & (1 << (Signal::TERM.as_raw() - 1)) != 0)
-    };
-
-    Some(SigtermStatus {
-        is_blocked: has_sigterm("SigBlk:")?,
-        is_caught: has_sigterm("SigCgt:")?,
-        is_pending: has_sigterm("ShdPnd:")?,
-    })
-}
-
 /// Parents come first, so that a script is stopped before it can react to the end of its child.
 fn descendants_of(root: i32, mut children: BTreeMap<i32, Vec<i32>>) -> Vec<i32> {
     let mut found = children.remove(&root).unwrap_or_default();
@@ -263,21 +166,6 @@ fn descendants_of(root: i32, mut children: BTreeMap<i32, Vec<i32>>) -> Vec<i32> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_name_with_spaces_and_brackets_does_not_hide_the_parent() {
-        assert_eq!(parse_stat("7 (a) S 9 (b) R 3 7 7 0"), Some(ProcessStat { state: 'R', parent: 3, group: 7 }));
-        assert_eq!(parse_stat(""), None);
-    }
-
-    #[test]
-    fn a_blocked_sigterm_is_pending_until_the_process_is_a_zombie() {
-        let masks = "ShdPnd:\t0000000000004000\nSigBlk:\t0000000000014002\nSigCgt:\t0000000000010002\n";
-        let blocked = SigtermStatus { is_blocked: true, is_caught: false, is_pending: true };
-
-        assert_eq!(parse_sigterm_status(&format!("State:\tT (stopped)\n{masks}")), Some(blocked));
-        assert_eq!(parse_sigterm_status(&format!("State:\tZ (zombie)\n{masks}")), None);
-    }
 
     #[test]
     fn descendants_follow_their_parents_and_exclude_other_processes() {

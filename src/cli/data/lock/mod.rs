@@ -4,6 +4,8 @@
 
 mod descendants;
 mod interrupts;
+#[cfg_attr(not(target_os = "linux"), path = "process_table_portable.rs")]
+mod process_table;
 pub(in crate::cli) mod watchdog;
 
 use std::ffi::OsString;

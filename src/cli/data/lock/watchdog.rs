@@ -22,7 +22,8 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::descendants::{adopt_orphans, group_of, kill_all, reap, resume_all, terminate_all};
+use super::descendants::{adopt_orphans, kill_all, reap, resume_all, terminate_all};
+use super::process_table::group_of;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::one_line;
 use crate::cli::common::runtime;

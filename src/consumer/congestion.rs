@@ -97,7 +97,7 @@ impl CongestionControl {
     }
 
     /// Returns whether to take an attempt's permits out of use.
-    pub(super) fn withhold(&mut self, permits: usize, now: Time) -> bool {
+    pub(super) fn on_congestion(&mut self, permits: usize, now: Time) -> bool {
         let has_spare = self.withheld + permits <= self.spare;
         self.withheld += if has_spare { permits } else { 0 };
         self.changed_at = now;
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn permits_return_with_fast_successes_or_after_a_while() {
         let mut control = CongestionControl::new(Duration::from_secs(10), 2);
-        assert_eq!([0; 3].map(|_| control.withhold(1, at(10))), [true, true, false]);
+        assert_eq!([0; 3].map(|_| control.on_congestion(1, at(10))), [true, true, false]);
 
         let successes = [(10, 16), (16, 17), (17, 23), (23, 29), (29, 30)];
         assert_eq!(successes.map(|(start, end)| control.on_success(1, at(start), at(end))), [0, 1, 0, 1, 0]);

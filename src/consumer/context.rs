@@ -160,11 +160,11 @@ impl ConsumerContext {
             && has_succeeded
             && congestion.is_prompt(now.since(started_at))
         {
-            size.record_prompt_success();
+            size.on_success();
         }
 
         let was_queued = !has_succeeded && congestion.was_queued(started_at, now);
-        if was_queued && congestion.withhold(permit.num_permits(), now) {
+        if was_queued && congestion.on_congestion(permit.num_permits(), now) {
             permit.forget();
         }
 

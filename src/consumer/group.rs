@@ -57,7 +57,7 @@ pub(super) fn record_success(partition: &PartitionContext, lane: LaneId, message
     if partition.consumer.is_prompt(started_at)
         && let Some(limit) = partition.progress().scheduler.group_limit(lane)
     {
-        limit.record_prompt_success(messages);
+        limit.on_success(messages);
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) fn split(partition: &PartitionContext, lane: LaneId, first: &mut Stre
     let mut progress = partition.progress();
 
     if let Some(limit) = progress.scheduler.group_limit(lane) {
-        limit.record_failure(group.len());
+        limit.on_congestion(group.len());
     }
 
     let later = progress.scheduler.waiting_mut(lane).take(group.len() - 1);

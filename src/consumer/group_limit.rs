@@ -26,12 +26,14 @@ impl GroupLimit {
         self.messages
     }
 
-    pub(super) fn record_failure(&mut self, messages: usize) {
+    /// A group of this many messages has failed.
+    pub(super) fn on_congestion(&mut self, messages: usize) {
         self.messages = messages.div_ceil(2).max(LIMIT_MIN);
         self.has_failed = true;
     }
 
-    pub(super) fn record_prompt_success(&mut self, messages: usize) {
+    /// A group of this many messages has succeeded promptly.
+    pub(super) fn on_success(&mut self, messages: usize) {
         if messages < self.messages {
             return;
         }
@@ -48,18 +50,18 @@ mod tests {
     fn full_groups_double_the_limit_until_a_failure_halves_it_and_then_raise_it_slowly() {
         let mut limit = GroupLimit::default();
 
-        limit.record_prompt_success(32);
-        limit.record_prompt_success(63);
+        limit.on_success(32);
+        limit.on_success(63);
         assert_eq!(limit.messages(), 64);
 
-        limit.record_failure(64);
+        limit.on_congestion(64);
         assert_eq!(limit.messages(), 32);
 
-        limit.record_prompt_success(32);
+        limit.on_success(32);
         assert_eq!(limit.messages(), 36);
 
-        limit.record_failure(2);
-        limit.record_prompt_success(2);
+        limit.on_congestion(2);
+        limit.on_success(2);
         assert_eq!(limit.messages(), 3);
     }
 }

@@ -42,7 +42,7 @@ impl CongestionWindow {
     }
 
     /// Records an operation that completed. A whole window of them raises the limit by one, up to `max`.
-    pub(crate) fn succeeded(&mut self, now: Time, max: usize) {
+    pub(crate) fn on_success(&mut self, now: Time, max: usize) {
         if now < self.settles_at || self.limit >= max {
             return;
         }
@@ -57,7 +57,7 @@ impl CongestionWindow {
 
     /// Records a sign of overload. Lowers the limit to half of the operations `in_flight`, at most once per
     /// `settling_time`. With nothing in flight, the overload has another cause and the limit stays.
-    pub(crate) fn congested(&mut self, now: Time, in_flight: usize, settling_time: Duration) {
+    pub(crate) fn on_congestion(&mut self, now: Time, in_flight: usize, settling_time: Duration) {
         if in_flight > 0 && now >= self.settles_at {
             *self =
                 Self { limit: (self.limit.min(in_flight) / 2).max(1), successes: 0, settles_at: now + settling_time };
@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(window.limit(MAX), MAX);
 
         let limits = [0, 1, 2, 3].map(|second| {
-            window.congested(at(second), 12, SECOND);
+            window.on_congestion(at(second), 12, SECOND);
             window.limit(MAX)
         });
 
@@ -93,8 +93,8 @@ mod tests {
     fn a_burst_of_timeouts_counts_once_and_its_successes_do_not_count() {
         let mut window = CongestionWindow::default();
         for _ in 0..100 {
-            window.congested(at(0), MAX, SECOND);
-            window.succeeded(at(0), MAX);
+            window.on_congestion(at(0), MAX, SECOND);
+            window.on_success(at(0), MAX);
         }
 
         assert_eq!(window.limit(MAX), MAX / 2);
@@ -103,17 +103,17 @@ mod tests {
     #[test]
     fn an_idle_window_does_not_shrink() {
         let mut window = CongestionWindow::default();
-        window.congested(at(0), 0, SECOND);
+        window.on_congestion(at(0), 0, SECOND);
         assert_eq!(window.limit(MAX), MAX);
     }
 
     #[test]
     fn each_window_of_successes_adds_one_up_to_the_maximum() {
         let mut window = CongestionWindow::default();
-        window.congested(at(0), 1, SECOND);
+        window.on_congestion(at(0), 1, SECOND);
 
         let limits = [(); 12].map(|()| {
-            window.succeeded(at(1), 4);
+            window.on_success(at(1), 4);
             window.limit(MAX)
         });
 

@@ -212,7 +212,7 @@ impl Batcher {
     }
 
     fn record_failure(&self, members: &[BatchMember]) {
-        self.size.lock().record_failure(members.len());
+        self.size.lock().on_congestion(members.len());
 
         let mut sequences = self.failed_sequences.lock();
         while sequences.len() + members.len() > FAILED_SEQUENCES_MAX {

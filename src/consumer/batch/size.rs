@@ -42,7 +42,8 @@ impl BatchSize {
         self.average_bytes = (self.average_bytes * (SMOOTHING - 1) + bytes) / SMOOTHING;
     }
 
-    pub(super) fn record_failure(&mut self, messages: usize) {
+    /// A batch of this many messages has failed.
+    pub(super) fn on_congestion(&mut self, messages: usize) {
         self.limit = self.limit.min(messages.div_ceil(2));
     }
 }
@@ -65,7 +66,8 @@ impl SharedBatchSize {
         REQUEST_WEIGHT / per_request.max(1)
     }
 
-    pub(in crate::consumer) fn record_prompt_success(&self) {
+    /// An attempt has succeeded promptly.
+    pub(in crate::consumer) fn on_success(&self) {
         let mut size = self.lock();
         size.successes += 1;
 
@@ -90,11 +92,11 @@ mod tests {
         size.lock().declare(100);
         assert_eq!([attempts(2), attempts(1024), attempts(5000)], [64, 2048, 5000]);
 
-        size.lock().record_failure(2);
+        size.lock().on_congestion(2);
         size.lock().declare(100);
         assert_eq!(attempts(2), 2);
 
-        (0..1000).for_each(|_| size.record_prompt_success());
+        (0..1000).for_each(|_| size.on_success());
         assert_eq!(attempts(2), 200);
 
         (0..20).for_each(|_| size.lock().record_item(BATCH_MAX_BYTES));

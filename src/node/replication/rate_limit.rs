@@ -58,7 +58,7 @@ impl SyncPermits {
     /// Records a sign of overload. Running full syncs continue, but fewer replace them.
     pub(super) fn congested(&self) {
         let state = &mut *self.state();
-        state.window.congested(self.clock.now(), state.running, self.settling_time);
+        state.window.on_congestion(self.clock.now(), state.running, self.settling_time);
     }
 
     fn serve_waiters(self: &Arc<Self>) {
@@ -84,7 +84,7 @@ impl SyncPermits {
 impl SyncPermit {
     /// Ends the permit after a complete full sync.
     pub(super) fn succeeded(self) {
-        self.0.state().window.succeeded(self.0.clock.now(), self.0.max);
+        self.0.state().window.on_success(self.0.clock.now(), self.0.max);
     }
 }
 

@@ -125,7 +125,7 @@ pub(super) fn defer_set_change(state: &mut MachineState, partition: PartitionId)
 
 /// Shrinks the window after a sign of overload.
 pub(super) fn note_congestion(state: &mut MachineState) {
-    state.pacing.window.congested(state.now, state.pacing.admitted.len(), state.timing.beat());
+    state.pacing.window.on_congestion(state.now, state.pacing.admitted.len(), state.timing.beat());
 }
 
 /// Shrinks the window if a write to the store, such as a heartbeat or a claim, got no response.
@@ -170,7 +170,7 @@ fn end_admissions(state: &mut MachineState) -> bool {
             note_congestion(state);
         } else {
             // Work that has merely expired counts too: a long full sync is no sign of overload.
-            state.pacing.window.succeeded(state.now, max);
+            state.pacing.window.on_success(state.now, max);
         }
 
         state.pacing.admitted.remove(partition);

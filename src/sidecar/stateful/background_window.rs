@@ -23,7 +23,7 @@ pub(super) struct WindowEntry<'a>(&'a BackgroundWindow);
 
 impl WindowEntry<'_> {
     /// A quick turn widens a full window, so that a fan-out does not wait for several health checks.
-    pub(super) fn succeed(self, duration: Duration) {
+    pub(super) fn on_success(self, duration: Duration) {
         if duration <= QUICK_TURN && self.0.running.load(Ordering::Relaxed) >= self.0.size() {
             self.0.size.fetch_add(1, Ordering::Relaxed);
         }
@@ -73,7 +73,7 @@ mod tests {
         let _others = [window.enter(), window.enter(), window.enter()];
 
         let sizes = [QUICK_TURN * 2, QUICK_TURN, QUICK_TURN].map(|duration| {
-            window.enter().succeed(duration);
+            window.enter().on_success(duration);
             window.size()
         });
 

@@ -521,7 +521,7 @@ impl RawHandler for StatefulWorker {
         let output = output.map_err(|_| self.judge_timeout(&input))??;
 
         if let Some((entry, started_at)) = background {
-            entry.succeed(BootClock.now().since(started_at));
+            entry.on_success(BootClock.now().since(started_at));
         }
 
         Ok(output)

@@ -159,7 +159,7 @@ fn one_line_message(parse_error: &Error, arguments: &[OsString]) -> String {
     let lines = text.lines().map(str::trim).take_while(|line| !is_trailer(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let message = words.join(" ");
-    let message = normalise::as_typed(message.strip_prefix("error: ").unwrap_or(&message), arguments);
+    let message = normalise::as_typed(message.trim_prefix("error: "), arguments);
 
     normalise::negative_value_message(&message, arguments).unwrap_or(message)
 }

@@ -62,7 +62,7 @@ pub(crate) fn is_literal_token(token: &str) -> bool {
 
 /// Whether this is a NATS subject, with or without wildcards.
 pub(crate) fn is_subject_pattern(pattern: &str) -> bool {
-    let prefix = if pattern == ">" { "*" } else { pattern.strip_suffix(".>").unwrap_or(pattern) };
+    let prefix = if pattern == ">" { "*" } else { pattern.trim_suffix(".>") };
     prefix.split('.').all(|token| token == "*" || is_literal_token(token))
 }
 
@@ -72,7 +72,7 @@ pub(super) struct KeyPattern(String);
 
 impl KeyPattern {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let mut tokens = text.strip_suffix(".>").unwrap_or(text).split('.');
+        let mut tokens = text.trim_suffix(".>").split('.');
         let is_valid = |token| token == "*" || token == KEY_TOKEN || (is_token(token) && !token.contains(['{', '$']));
         (text.matches(KEY_TOKEN).count() == 1 && tokens.all(is_valid)).then(|| Self(text.to_owned()))
     }

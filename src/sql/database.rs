@@ -79,7 +79,7 @@ impl Database {
 
     #[cfg(feature = "sqlite")]
     fn sqlite(path: &str, connections: usize) -> Result<Self, DatabaseError> {
-        let path = path.strip_prefix("//").unwrap_or(path);
+        let path = path.trim_prefix("//");
         if path.is_empty() || path == ":memory:" {
             return Err(DatabaseError::Invalid("specify a file, as in sqlite:shop.db".to_owned()));
         }

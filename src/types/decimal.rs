@@ -122,7 +122,7 @@ impl FromStr for Decimal {
 
     /// Parses a JSON number that has no exponent.
     fn from_str(text: &str) -> Result<Self, InvalidDecimal> {
-        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        let unsigned = text.trim_prefix('-');
         let (integer, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
         let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         let fits = integer.len() <= DIGITS_MAX && fraction.len() <= FRACTION_MAX;

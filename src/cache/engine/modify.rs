@@ -356,7 +356,7 @@ fn encode_number(sum: Decimal, previous: Option<&Item<'_>>) -> Cow<'static, [u8]
 /// Parses digits, with or without the quotes of a JSON string.
 fn parse_stored_number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
     let text = std::str::from_utf8(value).ok()?.trim_ascii();
-    text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text).parse().ok()
+    text.strip_circumfix('"', '"').unwrap_or(text).parse().ok()
 }
 
 /// Adds `by` to the entry's number, checking the range.

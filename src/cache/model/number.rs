@@ -14,7 +14,7 @@ pub(crate) fn parse_number(text: &str) -> Option<Decimal> {
 /// The rule that a rejected number breaks, worded to follow "expected".
 pub(crate) fn expected_number(rejected: &str) -> String {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    let unsigned = rejected.strip_prefix('-').unwrap_or(rejected);
+    let unsigned = rejected.trim_prefix('-');
     let (integer_part, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
 
     if !is_digits(integer_part) || !is_digits(fraction) {

@@ -118,7 +118,7 @@ fn sdk_problem(name: &str, value: &str) -> Option<&'static str> {
             (lists_only(value, &["tracecontext", "baggage"]), "nodes always use tracecontext and baggage")
         }
         "OTEL_TRACES_SAMPLER" => (
-            SAMPLERS.contains(&value.strip_prefix("parentbased_").unwrap_or(value)),
+            SAMPLERS.contains(&value.trim_prefix("parentbased_")),
             "expected always_on, always_off or traceidratio, optionally after parentbased_",
         ),
         "OTEL_TRACES_SAMPLER_ARG" => (value.parse::<f64>().is_ok(), "expected a ratio such as 0.01"),

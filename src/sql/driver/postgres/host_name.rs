@@ -33,8 +33,8 @@ fn common_name(certificate: &Certificate) -> Option<&[u8]> {
 
 /// A leading `*.` stands for exactly one label. A final dot does not count.
 fn matches_pattern(pattern: &[u8], host: &str) -> bool {
-    let pattern = pattern.strip_suffix(b".").unwrap_or(pattern);
-    let host = host.strip_suffix('.').unwrap_or(host);
+    let pattern = pattern.trim_suffix(b".");
+    let host = host.trim_suffix('.');
 
     match pattern.strip_prefix(b"*.") {
         Some(domain) => host.split_once('.').is_some_and(|(_, rest)| domain.eq_ignore_ascii_case(rest.as_bytes())),

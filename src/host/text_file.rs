@@ -1,23 +1,22 @@
-//! Reads user-edited text files, which may have a byte-order mark or the wrong encoding, and the credentials files that
-//! a `nats` CLI context embeds.
+//! Reads the text files that people save, such as settings, tokens and certificates, and the credentials files that a
+//! `nats` CLI context embeds.
 
 use std::path::Path;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
+use data_url::DataUrl;
 
-const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
-
-/// Reads a UTF-8 file, without its byte-order mark. `file` may also be a `data:` URI that embeds the contents, so
-/// messages must show it with [`name`].
+/// Reads a file in UTF-8, or in the encoding that its byte order mark names. `file` may also be a `data:` URI that
+/// embeds the contents, so messages must show it with [`name`].
 ///
 /// # Errors
 /// A message that describes the problem and how to fix it.
 pub(crate) fn read(file: &Path) -> Result<String, String> {
-    decode(match embedded_base64(file) {
-        Some(data) => BASE64_STANDARD.decode(data.trim()).map_err(|_| "the embedded data is not valid base64")?,
+    let bytes = match data_uri(file) {
+        Some(uri) => uri.decode_to_vec().map_err(|_| "the embedded data is not valid base64")?.0,
         None => std::fs::read(file).map_err(|error| format!("{error}; check the path"))?,
-    })
+    };
+
+    decode(&bytes)
 }
 
 /// The file's path for messages, or a placeholder if it embeds the contents.
@@ -27,31 +26,33 @@ pub(crate) fn name(file: &Path) -> String {
 
 /// Whether `file` is a `data:` URI.
 pub(crate) fn is_embedded(file: &Path) -> bool {
-    embedded_base64(file).is_some()
+    data_uri(file).is_some()
 }
 
 /// Returns a `data:` URI from which [`read`] returns `contents`.
 #[cfg(feature = "cli")]
 pub(crate) fn embed(contents: &str) -> String {
-    format!("data:;base64,{}", BASE64_STANDARD.encode(contents))
+    use base64::Engine as _;
+
+    format!("data:;base64,{}", base64::prelude::BASE64_STANDARD.encode(contents))
 }
 
-fn embedded_base64(file: &Path) -> Option<&str> {
-    let (header, data) = file.to_str()?.split_once(";base64,")?;
-    header.get(..5)?.eq_ignore_ascii_case("data:").then_some(data)
+fn data_uri(file: &Path) -> Option<DataUrl<'_>> {
+    DataUrl::process(file.to_str()?).ok()
 }
 
-fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
-    // Most UTF-16 text contains NUL bytes, which detects it even without a byte-order mark.
-    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.contains(&0) {
-        return Err("the file is encoded as UTF-16: save it as UTF-8".to_owned());
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    if is_malformed {
+        return Err(format!("the file is not valid {}: save it as UTF-8", encoding.name()));
     }
 
-    if bytes.starts_with(UTF8_BOM) {
-        bytes.drain(..UTF8_BOM.len());
+    // Otherwise they would become part of a password or token.
+    if text.contains('\0') {
+        return Err("the file contains NUL characters: save it as UTF-8".to_owned());
     }
 
-    String::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8: save it as UTF-8".to_owned())
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]
@@ -59,13 +60,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bom_is_stripped_and_other_encodings_are_reported() {
-        assert_eq!(decode(b"\xef\xbb\xbfa: 1".to_vec()), Ok("a: 1".to_owned()));
+    fn a_byte_order_mark_selects_the_encoding_and_is_no_part_of_the_text() {
+        for bytes in [&b"Zo\xc3\xab"[..], b"\xef\xbb\xbfZo\xc3\xab", b"\xff\xfeZ\0o\0\xeb\0", b"\xfe\xff\0Z\0o\0\xeb"] {
+            assert_eq!(decode(bytes).as_deref(), Ok("Zoë"), "{}", bytes.escape_ascii());
+        }
+    }
 
-        for utf_16 in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0b\0"] {
-            assert!(decode(utf_16.to_vec()).is_err_and(|error| error.contains("UTF-16")));
+    #[test]
+    fn malformed_text_is_an_error_that_names_the_cause() {
+        for (bytes, cause) in [
+            (&b"Zo\xeb"[..], "not valid UTF-8"),
+            (b"\xff\xfeZ\0o", "not valid UTF-16LE"),
+            (b"\xfe\xff\xd8\0\0Z", "not valid UTF-16BE"),
+            (b"Z\0o\0", "NUL characters"),
+        ] {
+            assert!(decode(bytes).is_err_and(|error| error.contains(cause)), "{cause}");
+        }
+    }
+
+    #[test]
+    fn a_data_uri_is_read_and_never_shown() {
+        for uri in ["data:;base64,YTogMQ==", "DATA:text/plain;base64, YTogMQ==\n", "data:,a:%201"].map(Path::new) {
+            assert_eq!(read(uri).as_deref(), Ok("a: 1"));
+            assert_eq!(name(uri), "(embedded)");
         }
 
-        assert!(decode(b"Zo\xeb".to_vec()).is_err_and(|error| error.contains("UTF-8")));
+        assert!(read(Path::new("data:;base64,?")).is_err_and(|error| error.contains("base64")));
+        assert_eq!(name(Path::new("data/a,b")), "data/a,b");
     }
 }

@@ -68,7 +68,6 @@ pub use crate::types::{Version, VersionError};
 pub(crate) use self::{
     client::backup::{CacheBackupClient, ExportPage, ImportWrite, ImportedEntry, ImportedValue},
     client::load::replace_loaded,
-    model::encoding::strip_bom,
     protocol::backup::{Census, ExportedEntry, Tenure},
     protocol::store_labels::DatabaseKeys,
     service::export::export_entries,

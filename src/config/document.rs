@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::value::RawValue;
 use toml::de::{DeTable, DeValue};
 use yaml_rust2::parser::{Event, Parser, Tag};
 use yaml_rust2::scanner::TScalarStyle;
 
-use crate::types::describe_json_error;
+use crate::types::{JsonText, describe_json_error, parse_json};
 
 /// Bounds the recursion. Valid settings have three levels.
 const DEPTH_MAX: usize = 8;
@@ -138,34 +137,35 @@ pub(super) fn from_json(text: &str) -> Result<Value, String> {
         return Ok(Value::Null);
     }
 
-    let root = serde_json::from_str(text)
+    let root = JsonText::parse(text.as_bytes())
         .map_err(|error| format!("invalid JSON: {}", describe_json_error(text.as_bytes(), &error)))?;
     json_value(&IndexedText::new(text), root, 0)
 }
 
 /// `raw` is a slice of the source's text.
-fn json_value(source: &IndexedText<'_>, raw: &RawValue, depth: usize) -> Result<Value, String> {
-    let line = |raw: &RawValue| source.line_at(raw.get().as_ptr().addr().saturating_sub(source.text.as_ptr().addr()));
+fn json_value(source: &IndexedText<'_>, raw: JsonText<'_>, depth: usize) -> Result<Value, String> {
+    let line =
+        |raw: JsonText<'_>| source.line_at(raw.as_str().as_ptr().addr().saturating_sub(source.text.as_ptr().addr()));
     let invalid = |_| format!("line {}: invalid JSON: a string has an invalid escape sequence", line(raw));
 
     if depth > DEPTH_MAX {
         return Err(too_deep(line(raw)));
     }
 
-    Ok(match raw.get().bytes().next() {
+    Ok(match raw.as_str().bytes().next() {
         Some(b'{') => {
-            let fields: BTreeMap<String, &RawValue> = serde_json::from_str(raw.get()).map_err(invalid)?;
+            let fields: BTreeMap<String, JsonText<'_>> = parse_json(raw.as_str().as_bytes()).map_err(invalid)?;
             let field =
                 |(key, raw)| json_value(source, raw, depth + 1).map(|value| MapEntry { key, line: line(raw), value });
             Value::Map(fields.into_iter().map(field).collect::<Result<_, _>>()?)
         }
         Some(b'[') => {
-            let items: Vec<&RawValue> = serde_json::from_str(raw.get()).map_err(invalid)?;
+            let items: Vec<JsonText<'_>> = parse_json(raw.as_str().as_bytes()).map_err(invalid)?;
             Value::List(items.into_iter().map(|raw| json_value(source, raw, depth + 1)).collect::<Result<_, _>>()?)
         }
-        Some(b'"') => Value::Text(serde_json::from_str(raw.get()).map_err(invalid)?),
+        Some(b'"') => Value::Text(serde_json::from_str(raw.as_str()).map_err(invalid)?),
         Some(b'n') => Value::Null,
-        _ => Value::Text(raw.get().to_owned()),
+        _ => Value::Text(raw.as_str().to_owned()),
     })
 }
 

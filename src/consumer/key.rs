@@ -1,20 +1,16 @@
 //! Finds the key of a message in its subject, a header or its JSON body.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use serde_json::value::RawValue;
-
 use super::error::ConsumerError;
 use super::handler::StreamMessage;
+use crate::types::{json_field, strip_bom};
 
 pub(super) const KEY_MAX_BYTES: usize = 1024;
 const SOURCES_MAX: usize = 16;
 /// Starts the stored text of several sources. Release 0.4 rejects it, and would take the bare list for one source.
 const LIST_PREFIX: &str = "first:";
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The part of a message that is its key. Messages with the same key are handled in order, by the key's owner.
 ///
@@ -47,7 +43,7 @@ impl MessageKey {
             Self::Subject => message.subject.clone(),
             Self::Tokens(positions) => joined_tokens(&message.subject, positions)?,
             Self::Header(name) => message.header(name)?.to_owned(),
-            Self::JsonField(path) => json_field(&message.payload, path)?,
+            Self::JsonField(path) => json_key(&message.payload, path)?,
             Self::FirstOf(sources) => sources.iter().find_map(|source| source.of(message))?,
         };
 
@@ -76,13 +72,12 @@ fn joined_tokens(subject: &str, positions: &[usize]) -> Option<String> {
 }
 
 /// Values stay text, so that a large number is not rounded.
-fn json_field(body: &[u8], path: &str) -> Option<String> {
-    let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
-    let mut json = str::from_utf8(body).ok()?;
+fn json_key(body: &[u8], path: &str) -> Option<String> {
+    let mut names = path.split('.');
+    let mut json = json_field(strip_bom(body), names.next()?).ok()??;
 
-    for name in path.split('.') {
-        let fields: BTreeMap<Cow<'_, str>, &RawValue> = serde_json::from_str(json).ok()?;
-        json = fields.get(name)?.get();
+    for name in names {
+        json = json_field(json.as_bytes(), name).ok()??;
     }
 
     match json.as_bytes().first()? {
@@ -128,7 +123,7 @@ impl FromStr for MessageKey {
     type Err = ConsumerError;
 
     fn from_str(text: &str) -> Result<Self, ConsumerError> {
-        let list = text.strip_prefix(LIST_PREFIX).unwrap_or(text);
+        let list = text.trim_prefix(LIST_PREFIX);
         let sources: Option<Vec<_>> = split_sources(list).iter().map(|source| parse_source(source)).collect();
         let key =
             sources.map(|mut sources| if sources.len() == 1 { sources.remove(0) } else { Self::FirstOf(sources) });

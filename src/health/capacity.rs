@@ -123,7 +123,7 @@ mod tests {
         let whole = "4.0 KiB of 8.0 KiB used (50%); the fullest partition, 1, uses 75% of its 4.0 KiB";
 
         assert_eq!(describe(&[report(0, 1024), report(1, 3072)]).unwrap(), whole);
-        assert_eq!(describe(&[report(0, 0)]).unwrap(), "at least 0.0 KiB of 8.0 KiB used (0%)");
+        assert_eq!(describe(&[report(0, 0)]).unwrap(), "at least 0 B of 8.0 KiB used (0%)");
         assert_eq!(describe(&[]), None);
     }
 
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn the_capacity_follows_the_smallest_quota_and_names_its_node() {
         let lowered = StateOccupancy { quota_bytes: 1024, quota_set_by: NodeName::new("b").ok(), ..report(1, 0) };
-        let expected = "0.0 KiB of 2.0 KiB used (0%); b has the smallest quota, which applies to all nodes";
+        let expected = "0 B of 2.0 KiB used (0%); b has the smallest quota, which applies to all nodes";
 
         assert_eq!(describe(&[report(0, 0), lowered]).unwrap(), expected);
     }

@@ -10,9 +10,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::json::any_value;
 use crate::rpc::Rejection;
 use crate::service::{Grant, ServiceError};
-use crate::types::{ErrorCode, RingName, deserialize_json_value};
+use crate::types::{ErrorCode, RingName, parse_json};
 
 /// The response header that identifies one run of the worker.
 const INSTANCE_HEADER: HeaderName = HeaderName::from_static("ring-instance");
@@ -114,16 +115,16 @@ pub(super) struct WorkerDescription {
     pub(super) operations: Vec<String>,
     pub(super) hooks: Vec<WorkerHook>,
     /// Checked only if the node consumes.
-    #[serde(default, deserialize_with = "deserialize_json_value")]
+    #[serde(default, deserialize_with = "any_value")]
     pub(super) batch: Value,
     /// Only for a stateful worker.
-    #[serde(default, deserialize_with = "deserialize_json_value")]
+    #[serde(default, deserialize_with = "any_value")]
     messages_per_turn: Value,
 }
 
 impl WorkerDescription {
     pub(super) fn parse(body: &[u8], consumes: bool) -> Result<Self, String> {
-        let mut parsed: Self = serde_json::from_slice(body).map_err(|error| {
+        let mut parsed: Self = parse_json(body).map_err(|error| {
             format!(
                 r#"expected JSON such as {{"operations":["add"],"hooks":["own","release"]}}: {:.200}"#,
                 error.to_string()

@@ -9,15 +9,15 @@ use std::io::Write;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use serde::Serialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::consumer::{BatchItem, StreamMessage};
 use crate::service::Grant;
+use crate::types::{JsonText, parse_json_value, strip_bom};
 
 pub(super) const BATCH_PATH: &str = "/messages";
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Room for everything but the body.
 const ITEM_OVERHEAD_BYTES: usize = 384;
 
@@ -69,14 +69,22 @@ pub(super) fn push_payload(json: &mut Vec<u8>, name: &'static str, payload: &[u8
         return push_field(json, name, &());
     }
 
-    match serde_json::from_slice::<&RawValue>(without_byte_order_mark(payload)) {
-        Ok(body) => push_field(json, name, body),
-        Err(_) => push_plain_text(json, &[name, "_base64"].concat(), BASE64.encode(payload)),
-    }
+    let Ok(body) = JsonText::parse(strip_bom(payload)) else {
+        return push_plain_text(json, &[name, "_base64"].concat(), BASE64.encode(payload));
+    };
+
+    push_name(json, name);
+    json.extend_from_slice(body.as_str().as_bytes());
+    json.push(b',');
+
+    Ok(())
 }
 
-pub(super) fn without_byte_order_mark(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)
+/// Deserialises a field of a health response that is checked later, and may have any value until then.
+pub(super) fn any_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
+    let json = JsonText::deserialize(deserializer)?;
+
+    parse_json_value(json.as_str().as_bytes()).map_err(D::Error::custom)
 }
 
 /// Reads the field `batch` of a health response. 0 stands for no batches.

@@ -16,6 +16,7 @@ pub mod guard;
 mod hash;
 mod host_clocks;
 mod ids;
+mod json;
 mod process;
 mod random;
 mod read_from;
@@ -47,6 +48,13 @@ pub use ids::{
     Epoch, FencingToken, Generation, Incarnation, InvalidName, NAME_MAX_BYTES, NodeId, NodeName, PartitionCount,
     PartitionId, RingName,
 };
+#[cfg(feature = "cli")]
+pub(crate) use json::append_json_field;
+#[cfg(test)]
+pub(crate) use json::json_nested_in_strings;
+#[cfg(feature = "http")]
+pub(crate) use json::parse_json_object;
+pub(crate) use json::{JsonText, Scanner, has_escape, json_field, parse_json, parse_json_value, strip_bom};
 pub use process::Process;
 pub use random::RandomSource;
 pub use read_from::{ReadFrom, UnknownReadFrom};
@@ -60,14 +68,11 @@ pub(crate) use restart::run_catching_panic;
 pub(crate) use striped::Striped;
 #[cfg(feature = "cli")]
 pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;
-#[cfg(test)]
-pub(crate) use text::json_nested_in_strings;
-pub(crate) use text::{
-    GET_AND_TOUCH, describe_bytes, describe_json_error, deserialize_json_value, may_write, parse_duration,
-    parse_json_value, split_operation, truncate,
-};
 #[cfg(feature = "http")]
-pub(crate) use text::{nearest_name, parse_json_object};
+pub(crate) use text::nearest_name;
+pub(crate) use text::{
+    GET_AND_TOUCH, describe_bytes, describe_json_error, may_write, parse_duration, split_operation, truncate,
+};
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;

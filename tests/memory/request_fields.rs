@@ -394,7 +394,7 @@ async fn invalid_json_is_rejected_with_its_cause() {
 }
 
 #[tokio::test]
-async fn an_invalidation_with_a_filter_only_in_its_body_is_rejected() {
+async fn an_invalidation_is_rejected_if_its_body_has_a_filter_or_is_not_json() {
     let (_ring, cache, routes) = one_node_ring().await;
     let status_and_survival = async |body: &'static str| {
         cache.set("a2".into(), "1".into(), None).await.unwrap();
@@ -421,6 +421,11 @@ async fn an_invalidation_with_a_filter_only_in_its_body_is_rejected() {
         r#"{"cache_tags":["t"]}"#,
         "t\0a\0g\0=\0t\0",
         "--b\r\nContent-Disposition: form-data; name=\"tag\"\r\n\r\nt\r\n--b--\r\n",
+        "remove old keys",
+        "--b\r\nContent-Disposition: form-data; name=\"reason\"\r\n\r\ntag\r\n--b--\r\n",
+        "prefix=a\n",
+        "dry_run=false&reason=new+tag",
+        r#"{"$serde_json::private::RawValue":"1","tag":"t"}"#,
     ] {
         assert_eq!(status_and_survival(body).await, (400, true), "{body}");
     }
@@ -429,18 +434,15 @@ async fn an_invalidation_with_a_filter_only_in_its_body_is_rejected() {
         "",
         "{}",
         "null",
-        "remove old keys",
-        "--b\r\nContent-Disposition: form-data; name=\"reason\"\r\n\r\ntag\r\n--b--\r\n",
         r#"{"prefix":"a","reason":"new tag","batch":7}"#,
         r#"{"tags":[],"tag":""}"#,
-        "prefix=a\n",
-        "dry_run=false&reason=new+tag",
+        r#"{"dry_run":"false"}"#,
     ] {
         assert_eq!(status_and_survival(body).await, (200, false), "{body}");
     }
 }
 
-/// serde_json's `Value` parses the string under this key as JSON, each time with a new limit on the depth.
+/// serde_json's `Value` would parse the string under this key as JSON.
 #[tokio::test]
 async fn a_body_that_nests_json_in_strings_does_not_overflow_the_stack() {
     let (ring, _cache, _routes) = one_node_ring().await;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde::Serializer;
-use serde_json::value::RawValue;
 
 use super::limits::bad_request;
 use crate::service::ServiceError;
-use crate::types::describe_json_error;
+pub(crate) use crate::types::strip_bom;
+use crate::types::{JsonText, describe_json_error};
 
 /// Serialises a byte slice as one block instead of as a sequence of `u8`.
 pub(in crate::cache) fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -32,36 +32,15 @@ pub(in crate::cache) fn json_string(text: &str) -> String {
     serde_json::to_string(text).unwrap_or_default()
 }
 
-/// Strips a leading UTF-8 byte order mark.
-pub(crate) fn strip_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
-}
-
-/// Returns an error hint if the bytes look like UTF-16, gzip or zstd instead of UTF-8.
-pub(crate) fn wrong_encoding_hint(bytes: &[u8]) -> Option<&'static str> {
-    match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
-            Some("the data is UTF-16; send UTF-8")
-        }
-        [0x1f, 0x8b, ..] => Some("the data is compressed with gzip; send it uncompressed"),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("the data is compressed with zstd; send it uncompressed"),
-        _ => None,
-    }
-}
-
 /// Why a request's JSON was rejected. The client may see its own data, so an error about a field is passed on as it is.
 pub(in crate::cache) fn json_error_cause(text: &[u8], error: &serde_json::Error) -> String {
-    match wrong_encoding_hint(text) {
-        Some(hint) => hint.to_owned(),
-        None if error.is_data() => error.to_string(),
-        None => describe_json_error(text, error),
-    }
+    if error.is_data() { error.to_string() } else { describe_json_error(text, error) }
 }
 
 /// Why a body that does not start with `{` was rejected.
 #[cold]
 pub(in crate::cache) fn non_object_cause(body: &[u8]) -> String {
-    match serde_json::from_slice::<&RawValue>(body) {
+    match JsonText::parse(body) {
         Ok(_) => "the body is not an object".to_owned(),
         Err(error) => json_error_cause(body, &error),
     }
@@ -76,8 +55,7 @@ pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
         return Ok(());
     }
 
-    let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
-    parsed.map(|_| ()).map_err(|error| {
+    JsonText::parse(value).map(|_| ()).map_err(|error| {
         let reason = json_error_cause(value, &error);
         bad_request(format!("field \"value\" is not JSON: {reason}"))
     })
@@ -99,12 +77,11 @@ mod tests {
     fn a_string_is_json_exactly_if_the_parser_accepts_it() {
         for byte in 0..=u8::MAX {
             for value in [&[byte][..], &[b'"', byte], &[b'"', byte, b'"']] {
-                assert_eq!(check_json(value).is_ok(), serde_json::from_slice::<&RawValue>(value).is_ok(), "{value:?}");
+                assert_eq!(check_json(value).is_ok(), JsonText::parse(value).is_ok(), "{value:?}");
             }
         }
     }
 
-    /// Fails after an update of serde_json to a release that could not restore such a value.
     #[test]
     fn a_value_may_have_the_key_that_serde_json_uses_internally() {
         assert!(check_json(br#"{"a":{"$serde_json::private::RawValue":1}}"#).is_ok());

@@ -6,10 +6,10 @@ use std::fmt;
 
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
 use super::limits::bad_request;
 use crate::service::ServiceError;
+use crate::types::{JsonText, parse_json};
 
 /// Maximum nesting of a patch. It bounds the recursion and the work, because the text of a nested object is parsed
 /// again at each level above it.
@@ -26,8 +26,7 @@ pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
 
 /// Applies `patch` to `target`. Both must be JSON.
 pub(in crate::cache) fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, ServiceError> {
-    let parse =
-        |text| serde_json::from_slice::<&RawValue>(text).map_err(|error| bad_request(format!("merge: {error}")));
+    let parse = |text| JsonText::parse(text).map_err(|error| bad_request(format!("merge: {error}")));
     let mut out = String::new();
     merge(target.map(parse).transpose()?, parse(patch)?, DEPTH_MAX, &mut out)?;
 
@@ -35,9 +34,14 @@ pub(in crate::cache) fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Resu
 }
 
 /// Appends the result of patching `target` to `out`, descending at most `depth_left` levels.
-fn merge(target: Option<&RawValue>, patch: &RawValue, depth_left: usize, out: &mut String) -> Result<(), ServiceError> {
+fn merge(
+    target: Option<JsonText<'_>>,
+    patch: JsonText<'_>,
+    depth_left: usize,
+    out: &mut String,
+) -> Result<(), ServiceError> {
     let Some(OrderedFields(changes)) = parse_object(patch)? else {
-        out.push_str(patch.get());
+        out.push_str(patch.as_str());
         return Ok(());
     };
 
@@ -46,8 +50,9 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth_left: usize, out: &m
         .ok_or_else(|| bad_request(format!("merge: the patch is nested more than {DEPTH_MAX} levels deep")))?;
 
     let OrderedFields(existing) = target.map(parse_object).transpose()?.flatten().unwrap_or_default();
-    let patch_by_name: HashMap<&str, &RawValue> = changes.iter().map(|(name, value)| (name.as_str(), *value)).collect();
-    let target_by_name: HashMap<&str, &RawValue> =
+    let patch_by_name: HashMap<&str, JsonText<'_>> =
+        changes.iter().map(|(name, value)| (name.as_str(), *value)).collect();
+    let target_by_name: HashMap<&str, JsonText<'_>> =
         existing.iter().map(|(name, value)| (name.as_str(), *value)).collect();
     let added = changes.iter().filter(|(name, _)| !target_by_name.contains_key(name.as_str()));
 
@@ -55,7 +60,7 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth_left: usize, out: &m
     let fields_start = out.len();
     for (name, value) in existing.iter().chain(added) {
         let change = patch_by_name.get(name.as_str());
-        if change.is_some_and(|change| change.get() == "null") {
+        if change.is_some_and(|change| change.as_str() == "null") {
             continue;
         }
 
@@ -68,8 +73,8 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth_left: usize, out: &m
         out.push(':');
 
         match change {
-            Some(change) => merge(target_by_name.get(name.as_str()).copied(), change, depth_left, out)?,
-            None => out.push_str(value.get()),
+            Some(change) => merge(target_by_name.get(name.as_str()).copied(), *change, depth_left, out)?,
+            None => out.push_str(value.as_str()),
         }
     }
 
@@ -98,15 +103,15 @@ pub(in crate::cache) fn concat_json(first: &[u8], second: &[u8]) -> Option<Vec<u
 
 /// An object's fields in order. For a duplicate name, the last value wins.
 #[derive(Default)]
-struct OrderedFields<'a>(Vec<(String, &'a RawValue)>);
+struct OrderedFields<'a>(Vec<(String, JsonText<'a>)>);
 
 /// Returns the fields of `value`, or `None` if it is not an object.
-fn parse_object(value: &RawValue) -> Result<Option<OrderedFields<'_>>, ServiceError> {
-    if !value.get().starts_with('{') {
+fn parse_object(value: JsonText<'_>) -> Result<Option<OrderedFields<'_>>, ServiceError> {
+    if !value.as_str().starts_with('{') {
         return Ok(None);
     }
 
-    serde_json::from_str(value.get()).map(Some).map_err(|error| bad_request(format!("merge: {error}")))
+    parse_json(value.as_str().as_bytes()).map(Some).map_err(|error| bad_request(format!("merge: {error}")))
 }
 
 impl<'de> Deserialize<'de> for OrderedFields<'de> {
@@ -120,9 +125,9 @@ impl<'de> Deserialize<'de> for OrderedFields<'de> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields<'de>, A::Error> {
-                let mut fields = Vec::<(String, &RawValue)>::new();
+                let mut fields = Vec::<(String, JsonText<'_>)>::new();
                 let mut indexes = HashMap::new();
-                while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+                while let Some((name, value)) = map.next_entry::<String, JsonText<'_>>()? {
                     match indexes.get(&name) {
                         Some(index) => fields[*index] = (name, value),
                         None => {

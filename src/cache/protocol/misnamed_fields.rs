@@ -4,13 +4,10 @@
 //! TTL, overwrite an entry that a condition should protect, let an entry escape invalidation by tag, or lose a write in
 //! a crash. The names here are rejected whatever their value; `misspellings` handles those that need more evidence.
 
-use std::collections::BTreeMap;
-
-use serde_json::value::RawValue;
-
 use super::fields::Field;
 use super::table::{Spec, Takes, TakesTtl};
 use crate::service::ServiceError;
+use crate::types::json_field;
 
 /// The option that an unknown name appears to mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,13 +86,12 @@ pub(super) fn letters_of<'b>(name: &str, buffer: &'b mut [u8; 32]) -> Option<&'b
     }
 
     let letters = std::str::from_utf8(&buffer[..length]).ok()?;
-    Some(letters.strip_prefix("natsring").or_else(|| letters.strip_prefix("nats")).unwrap_or(letters))
+    Some(letters.strip_prefix("natsring").unwrap_or(letters.trim_prefix("nats")))
 }
 
 /// Whether `json` is an object in which this field is present and not null.
 pub(crate) fn has_field(json: &[u8], name: &str) -> bool {
-    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json).unwrap_or_default();
-    fields.get(name).is_some_and(|raw| raw.get() != "null")
+    matches!(json_field(json, name), Ok(Some(value)) if value != "null")
 }
 
 /// Rejects a parameter or header that accompanies a JSON body and names an option that only a field can set. It is

@@ -28,7 +28,7 @@ pub(in crate::cli) struct AlertsArgs {
 
 pub(super) async fn health(client: &ClientArgs) -> Result<Health, CliError> {
     let response = client.request("alerts", String::new()).await?;
-    serde_json::from_str(response.get()).map_err(|error| CliError::internal("cannot parse the response", error))
+    serde_json::from_str(&response).map_err(|error| CliError::internal("cannot parse the response", error))
 }
 
 /// Returns no alerts unless a node responds. The nodes may be down, or run an earlier release or another service.

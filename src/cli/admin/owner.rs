@@ -3,7 +3,6 @@
 use anstyle::Style;
 use clap::Args;
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::CliError;
@@ -30,7 +29,7 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
     let response = client.request("owner", json!({ "key": key }).to_string()).await?;
 
     if output.json {
-        return output.line(response.get());
+        return output.line(&response);
     }
 
     let field_text =
@@ -68,7 +67,7 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
 
 /// Formats the owner's followers. Falls back to the `replicas` field if the response has no `in_sync`; empty if an
 /// older node sends neither.
-fn followers(response: &RawValue) -> Result<String, CliError> {
+fn followers(response: &str) -> Result<String, CliError> {
     let in_sync = optional_field::<Vec<String>>(response, "in_sync")?;
     let replicas = in_sync.or(optional_field(response, "replicas")?).unwrap_or_default();
     let owner = field(response, "owner")?.map(display_text);

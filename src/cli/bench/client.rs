@@ -9,7 +9,6 @@ use clap::ValueEnum;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::measurements::BenchOutcome;
 use super::workload::BenchOperation;
@@ -18,7 +17,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::rpc::{Bus, subject};
-use crate::types::{Consistency, RingName};
+use crate::types::{Consistency, JsonText, RingName, append_json_field};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -46,8 +45,6 @@ struct NatsRequest<'a> {
     key: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a RawValue>,
 }
 
 /// The fields of a plain response that decide its outcome.
@@ -192,13 +189,14 @@ fn encode_nats_request(
     ttl: Duration,
     consistency: Option<Consistency>,
 ) -> serde_json::Result<Bytes> {
-    let mut request = NatsRequest { consistency, key, ttl: None, value: None };
-    if operation == BenchOperation::Write {
-        request.ttl = Some(ttl.as_secs());
-        request.value = Some(serde_json::from_slice::<&RawValue>(value)?);
+    let is_write = operation == BenchOperation::Write;
+    let mut request = serde_json::to_string(&NatsRequest { consistency, key, ttl: is_write.then_some(ttl.as_secs()) })?;
+
+    if is_write {
+        append_json_field(&mut request, "value", JsonText::parse(value)?.as_str());
     }
 
-    serde_json::to_vec(&request).map(Bytes::from)
+    Ok(request.into())
 }
 
 fn parse_nats_response(payload: &[u8]) -> Result<BenchOutcome, String> {

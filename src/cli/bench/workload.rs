@@ -35,8 +35,8 @@ impl Workload {
     /// The key with this index, from 0.
     pub(super) fn key(&self, index: u64) -> String {
         // `format!` would cost a fifth as much as the request itself.
-        let mut buffer = itoa::Buffer::new();
-        let digits = buffer.format(index);
+        let mut buffer = core::fmt::NumBuffer::new();
+        let digits = index.format_into(&mut buffer);
         String::with_capacity(self.prefix.len() + digits.len()) + &self.prefix + digits
     }
 

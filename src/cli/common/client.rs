@@ -15,7 +15,6 @@ use clap::{ArgMatches, Args, ColorChoice, Command, FromArgMatches};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use super::denial::denial_of;
 use super::exit::{CliError, Code};
@@ -34,7 +33,7 @@ use crate::rpc::{
     Bus, BusError, CallError, Message, PARTLY_APPLIED, REQUEST_ID_HEADER, RETRY_AGE_HEADER, Rejection, RequestError,
     StatedVerdict, subject,
 };
-use crate::types::{ErrorCode, Executed, NOT_EXECUTED, NodeName, RandomSource, RequestId, RingName};
+use crate::types::{ErrorCode, Executed, JsonText, NOT_EXECUTED, NodeName, RandomSource, RequestId, RingName};
 
 /// Default for `--timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -215,7 +214,7 @@ impl ClientArgs {
     }
 
     /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.
-    pub(in crate::cli) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, CliError> {
+    pub(in crate::cli) async fn request(&self, operation: &str, body: String) -> Result<String, CliError> {
         let connection = self.connect_core().await?;
         let bus = NatsBus::new(connection.clone());
         let timeout = self.timeout();
@@ -294,7 +293,7 @@ impl ClientArgs {
         }
 
         let Ok(response) = self.request("stats", String::new()).await else { return failure };
-        let Ok(NodeStatsResponse { node }) = serde_json::from_str(response.get()) else { return failure };
+        let Ok(NodeStatsResponse { node }) = serde_json::from_str(&response) else { return failure };
 
         let serving = node.suspended.map_or(String::new(), |suspended| format!(", {}", while_suspended(suspended)));
         CliError::new(
@@ -417,14 +416,16 @@ struct ErrorText {
 }
 
 /// Returns the JSON of a response, or the error that it reports.
-fn parse_response(operation: &str, response: Message) -> Result<Box<RawValue>, CliError> {
+fn parse_response(operation: &str, response: Message) -> Result<String, CliError> {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&response.payload) {
         return Err(failure_from_error(operation, &error));
     }
 
-    serde_json::from_slice(&response.payload).map_err(|error| {
+    let json = JsonText::parse(&response.payload).map_err(|error| {
         CliError::internal("the response is not JSON (another service may be using the ring's subjects)", error)
-    })
+    })?;
+
+    Ok(json.as_str().to_owned())
 }
 
 pub(in crate::cli) fn call_failure(error: CallError) -> CliError {
@@ -473,7 +474,7 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
 mod tests {
     use super::*;
 
-    fn read(payload: &'static str) -> Result<Box<RawValue>, CliError> {
+    fn read(payload: &'static str) -> Result<String, CliError> {
         parse_response("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
     }
 
@@ -501,7 +502,7 @@ mod tests {
     #[test]
     fn a_response_is_returned_unchanged() {
         let text = r#"{"found":true,"value":12345678901234567890.10}"#;
-        assert_eq!(read(text).unwrap().get(), text);
+        assert_eq!(read(text).unwrap(), text);
     }
 
     #[test]

@@ -1,18 +1,17 @@
 //! `mget`, `mset` and `mdelete`: several keys in one batch request.
 
-use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use super::input::{parse_ttl, parse_value};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
 use crate::cli::common::response::{decode_base64, display_text, field, field_is};
-use crate::types::{ErrorCode, Executed};
+use crate::types::{ErrorCode, Executed, JsonText, append_json_field, parse_json};
 
 pub(in crate::cli) const GET_EXAMPLES: &str = "\
 Prints one line per existing key: the key, a tab and the value. Exits with code 10 if any key is
@@ -53,35 +52,36 @@ pub(in crate::cli) struct PairsArgs {
 }
 
 #[derive(Deserialize)]
-struct BatchResponseBody {
-    #[serde(rename = "answers")]
-    responses: Vec<Box<RawValue>>,
+struct BatchResponseBody<'a> {
+    #[serde(borrow, rename = "answers")]
+    responses: Vec<JsonText<'a>>,
 }
 
-/// Sends the commands in one batch and returns their responses in order.
-pub(in crate::cli) async fn send_batch<C: Serialize>(
+/// Sends the commands, which display as JSON, in one batch and returns their responses in order.
+pub(in crate::cli) async fn send_batch<C: Display>(
     client: &ClientArgs,
     commands: Vec<C>,
-) -> Result<Vec<Box<RawValue>>, CliError> {
-    let request = serde_json::to_string(&BTreeMap::from([("commands", commands)]))
-        .map_err(|error| CliError::internal("cannot encode the request", error))?;
-    let response = client.request("batch", request).await?;
-    let body: BatchResponseBody = serde_json::from_str(response.get())
-        .map_err(|error| CliError::internal("unexpected response format", error))?;
+) -> Result<Vec<String>, CliError> {
+    let commands = Vec::from_iter(commands.iter().map(C::to_string));
+    let request = format!(r#"{{"commands":[{}]}}"#, commands.join(","));
 
-    Ok(body.responses)
+    let response = client.request("batch", request).await?;
+    let body: BatchResponseBody<'_> =
+        parse_json(response.as_bytes()).map_err(|error| CliError::internal("unexpected response format", error))?;
+
+    Ok(body.responses.iter().map(|json| json.as_str().to_owned()).collect())
 }
 
 /// Prints each response, and fails if any of them is an error.
 fn show(
     output: &mut Output,
     keys: &[&str],
-    responses: &[Box<RawValue>],
-    print: impl Fn(&mut Output, &str, &RawValue) -> CommandResult,
+    responses: &[String],
+    print: impl Fn(&mut Output, &str, &str) -> CommandResult,
 ) -> CommandResult {
     for (key, response) in keys.iter().zip(responses) {
         if output.json {
-            output.line(response.get())?;
+            output.line(response)?;
         } else if field(response, "error")?.is_none() {
             print(output, key, response)?;
         }
@@ -92,7 +92,7 @@ fn show(
 
 /// The error to exit with. Scripts retry after [`Code::TryAgain`], so an unknown outcome takes precedence, and then a
 /// failure that a retry would repeat.
-fn batch_failure(keys: &[&str], responses: &[Box<RawValue>]) -> Result<Option<CliError>, CliError> {
+fn batch_failure(keys: &[&str], responses: &[String]) -> Result<Option<CliError>, CliError> {
     let mut permanent = None;
     let mut temporary = None;
     for (key, response) in keys.iter().zip(responses) {
@@ -127,7 +127,7 @@ pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> 
 }
 
 /// Prints the key, a tab and the value, if the key exists.
-fn print_entry(output: &mut Output, key: &str, response: &RawValue) -> CommandResult {
+fn print_entry(output: &mut Output, key: &str, response: &str) -> CommandResult {
     let Some(value) = field(response, "value")? else { return Ok(()) };
 
     if field_is(response, "encoding", "\"base64\"")? {
@@ -144,15 +144,6 @@ fn print_entry(output: &mut Output, key: &str, response: &RawValue) -> CommandRe
     output.value(&format!("{key}\t{}", display_text(value)))
 }
 
-/// One command of `mset`. A `serde_json::Value` would round the value's numbers and reorder its fields.
-#[derive(Serialize)]
-struct SetCommand<'a> {
-    command: &'static str,
-    key: &'a str,
-    value: Box<RawValue>,
-    ttl: Option<f64>,
-}
-
 pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if let [key] = rest {
@@ -165,7 +156,11 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
 
     let mut commands = Vec::new();
     for ([key, _], value) in pairs.iter().zip(parse_values(pairs, std::io::stdin())?) {
-        commands.push(SetCommand { command: "set", key, value, ttl: ttl.map(|ttl| ttl.as_secs_f64()) });
+        let mut command = json!({ "command": "set", "key": key, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }).to_string();
+
+        // A `serde_json::Value` would round the value's numbers and reorder its fields.
+        append_json_field(&mut command, "value", &value);
+        commands.push(command);
     }
 
     let responses = send_batch(&client, commands).await?;
@@ -174,7 +169,7 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
 }
 
 /// Parses the value of each pair. One of them may be `-`, which reads stdin.
-fn parse_values(pairs: &[[String; 2]], mut stdin: impl std::io::Read) -> Result<Vec<Box<RawValue>>, CliError> {
+fn parse_values(pairs: &[[String; 2]], mut stdin: impl std::io::Read) -> Result<Vec<String>, CliError> {
     if pairs.iter().filter(|[_, value]| value == "-").count() > 1 {
         return Err(CliError::new(Code::Usage, "only one value can be '-', which reads stdin"));
     }
@@ -204,7 +199,7 @@ mod tests {
     fn the_failure_that_is_least_safe_to_retry_decides_the_exit_code() {
         let exit_code = |codes: [Option<&str>; 2]| {
             let response = |code: Option<&str>| code.map_or(json!({}), |code| json!({"error": {"code": code}}));
-            let responses = codes.map(|code| serde_json::value::to_raw_value(&response(code)).unwrap());
+            let responses = codes.map(|code| response(code).to_string());
             batch_failure(&["a", "b"], &responses).unwrap().map(|failure| failure.code)
         };
 
@@ -219,7 +214,7 @@ mod tests {
     fn mset_reads_stdin_for_at_most_one_value() {
         let parse = |values: [&str; 2]| parse_values(&values.map(|value| ["k".into(), value.into()]), &b"piped\n"[..]);
         let values = parse(["1", "-"]).unwrap();
-        assert_eq!([values[0].get(), values[1].get()], ["1", r#""piped""#]);
+        assert_eq!(values, ["1", r#""piped""#]);
         assert_eq!(parse(["-", "-"]).unwrap_err().code, Code::Usage);
     }
 
@@ -227,7 +222,7 @@ mod tests {
     fn mget_prints_binary_values_decoded() {
         let captured = crate::cli::common::output::tests::CapturedOutput::default();
         for response in [json!({"value": "AAE=", "encoding": "base64"}), json!({"value": "AAE="}), json!({})] {
-            let response = serde_json::value::to_raw_value(&response).unwrap();
+            let response = response.to_string();
             print_entry(&mut captured.plain_output(), "k", &response).unwrap();
         }
 

@@ -8,7 +8,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use serde::Serialize;
-use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::entry_args::{self, Shorthand};
@@ -18,7 +17,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, printable};
 use crate::cli::common::response::{decode_base64, display_text, field, field_is, optional_field};
-use crate::types::{Consistency, Decimal, RingName, parse_json_object};
+use crate::types::{Consistency, Decimal, RingName, append_json_field, parse_json_object};
 
 /// Fields that are shown first, in this order. All others follow.
 const SHOWN_FIRST: [&str; 13] = [
@@ -60,14 +59,12 @@ pub(in crate::cli) struct EntryCommand {
     client: ClientArgs,
 }
 
-/// The JSON request. Durations are in seconds.
+/// The JSON request, without the fields `by` and `value`, which are added as text. Durations are in seconds.
 #[derive(Serialize)]
 struct EntryRequestBody<'a> {
     key: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     consistency: Option<Consistency>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    by: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,8 +77,6 @@ struct EntryRequestBody<'a> {
     if_absent: bool,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     tags: &'a [String],
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -148,32 +143,36 @@ pub(in crate::cli) async fn run(args: EntryCommand) -> CommandResult {
         (Some(text), Some(_)) => (None, Some(STANDARD.encode(parse_bytes(text, std::io::stdin())?))),
     };
 
-    let by = args.by.map(|by| RawValue::from_string(by.to_string())).transpose();
     let body = EntryRequestBody {
         key: &args.key,
         consistency: args.consistency,
-        by: by.map_err(encode_failure)?,
         ttl: args.ttl.map(|ttl| ttl.as_secs_f64()),
         refresh: args.refresh.map(|window| window.as_secs_f64()),
         new_ttl: args.new_ttl.map(|ttl| ttl.as_secs_f64()),
         if_version: args.if_version.as_deref(),
         if_absent: args.if_absent,
         tags: &args.tags,
-        value,
         value_base64,
         content_type: args.content_type.as_deref(),
     };
 
-    let response = args.client.request(args.spec.name, serde_json::to_string(&body).map_err(encode_failure)?).await?;
+    let mut request =
+        serde_json::to_string(&body).map_err(|error| CliError::internal("cannot encode the request", error))?;
+
+    if let Some(by) = args.by {
+        append_json_field(&mut request, "by", &by.to_string());
+    }
+
+    if let Some(value) = value {
+        append_json_field(&mut request, "value", &value);
+    }
+
+    let response = args.client.request(args.spec.name, request).await?;
     show(&args, &response, &mut output)
 }
 
-fn encode_failure(error: serde_json::Error) -> CliError {
-    CliError::internal("cannot encode the request", error)
-}
-
 /// Prints the response, and fails if the command needs an entry and has found none.
-fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> CommandResult {
+fn show(args: &EntryCommand, response: &str, output: &mut Output) -> CommandResult {
     let key = printable(&args.key);
     let is_absent = match presence_field(args.spec.name) {
         Some(name) => field_is(response, name, "false")?,
@@ -182,7 +181,7 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
 
     let stale_seconds = field(response, "stale")?;
     if output.json {
-        output.line(response.get())?;
+        output.line(response)?;
     } else if let Some(seconds) = stale_seconds {
         eprintln!("nats-ring: read from a replica: the value may be up to {} s stale", display_text(seconds));
     }
@@ -210,7 +209,7 @@ fn presence_field(command: &str) -> Option<&'static str> {
 }
 
 /// Explains how to use the load permit, if the response grants one.
-fn permit_hint(ring: &RingName, key: &str, response: &RawValue) -> Result<Option<String>, CliError> {
+fn permit_hint(ring: &RingName, key: &str, response: &str) -> Result<Option<String>, CliError> {
     let Some(permit) = field(response, "permit")?.map(display_text) else { return Ok(None) };
     let seconds: f64 = optional_field(response, "permit_seconds")?.unwrap_or_default();
 
@@ -220,7 +219,7 @@ fn permit_hint(ring: &RingName, key: &str, response: &RawValue) -> Result<Option
 }
 
 /// Prints the result of a command that has succeeded.
-fn show_text(args: &EntryCommand, response: &RawValue, output: &mut Output) -> CommandResult {
+fn show_text(args: &EntryCommand, response: &str, output: &mut Output) -> CommandResult {
     let key = printable(&args.key);
     let ring = &args.client.platform;
 
@@ -243,7 +242,7 @@ fn show_text(args: &EntryCommand, response: &RawValue, output: &mut Output) -> C
     output.line(&line)
 }
 
-fn show_value(response: &RawValue, output: &mut Output) -> CommandResult {
+fn show_value(response: &str, output: &mut Output) -> CommandResult {
     match field(response, "value")? {
         Some(value) if field_is(response, "encoding", "\"base64\"")? => output.bytes(&decode_base64(value)?),
         Some(value) => output.value(&display_text(value)),
@@ -252,8 +251,8 @@ fn show_value(response: &RawValue, output: &mut Output) -> CommandResult {
     }
 }
 
-fn show_fields(response: &RawValue, output: &mut Output) -> CommandResult {
-    let fields = parse_json_object(response.get().as_bytes())
+fn show_fields(response: &str, output: &mut Output) -> CommandResult {
+    let fields = parse_json_object(response.as_bytes())
         .map_err(|error| CliError::internal("the response is not a JSON object", error))?;
 
     output.table(&details(&fields))
@@ -265,7 +264,7 @@ fn format_ttl(ttl_seconds: Option<f64>) -> String {
 }
 
 /// ` at node-1 version 4.17`.
-fn node_and_version(response: &RawValue) -> Result<String, CliError> {
+fn node_and_version(response: &str) -> Result<String, CliError> {
     let mut text = String::new();
     for (word, name) in [("at", "node"), ("version", "version")] {
         if let Some(value) = field(response, name)? {

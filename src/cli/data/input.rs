@@ -3,10 +3,9 @@
 use std::io::Read;
 use std::time::Duration;
 
-use serde_json::value::{RawValue, to_raw_value};
-
 use crate::cache::MAX_TTL_SECONDS;
 use crate::cli::common::exit::{CliError, Code};
+use crate::types::{JsonText, strip_bom};
 
 /// Bounds the memory used to read stdin. It is not the limit on a value's size, which NATS's `max_payload` sets.
 const STDIN_MAX_BYTES: u64 = 64 * 1024 * 1024;
@@ -36,12 +35,12 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
-pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, CliError> {
+pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) -> Result<String, CliError> {
     let text = if argument == "-" { read_stdin(stdin)? } else { argument.to_owned() };
 
     // A leading byte order mark is no part of a JSON value, but it is part of a text.
-    let error = match serde_json::from_str(text.strip_prefix('\u{feff}').unwrap_or(&text)) {
-        Ok(value) => return Ok(value),
+    let error = match JsonText::parse(strip_bom(text.as_bytes())) {
+        Ok(json) => return Ok(json.as_str().to_owned()),
         Err(error) => error,
     };
 
@@ -56,31 +55,12 @@ pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) 
         eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
     }
 
-    to_raw_value(&text).map_err(|error| CliError::internal("cannot encode the value", error))
+    serde_json::to_string(&text).map_err(|error| CliError::internal("cannot encode the value", error))
 }
 
-/// Whether the text starts like a JSON object or array, apart from what is often copied along with one.
+/// Whether the text starts like a JSON object or array.
 fn looks_like_json(text: &str) -> bool {
-    let mut rest = text.trim_start_matches('\u{feff}').trim_start();
-    while let Some(after) = strip_comment_or_fence(rest) {
-        rest = after.trim_start();
-    }
-
-    rest.starts_with(['{', '['])
-}
-
-/// The text after a leading comment, or after an opening Markdown fence and its language.
-fn strip_comment_or_fence(text: &str) -> Option<&str> {
-    if text.starts_with('`') || text.starts_with("~~~") {
-        let after_fence = text.trim_start_matches(['`', '~', ' ']);
-        return Some(after_fence.trim_start_matches(char::is_alphanumeric));
-    }
-
-    let delimiters = [("//", "\n"), ("#", "\n"), ("/*", "*/"), ("<!--", "-->")];
-    delimiters.into_iter().find_map(|(start, end)| {
-        let (_comment, rest) = text.strip_prefix(start)?.split_once(end)?;
-        Some(rest)
-    })
+    text.trim_prefix('\u{feff}').trim_start().starts_with(['{', '['])
 }
 
 /// Warns on stderr if a selection looks like a wildcard pattern. This is no error, because `*` is legal in a key.
@@ -121,12 +101,8 @@ fn read_stdin_bytes(stdin: impl Read) -> Result<Vec<u8>, CliError> {
 
 /// Reads all of stdin as text and removes one trailing newline.
 fn read_stdin(stdin: impl Read) -> Result<String, CliError> {
-    let mut text = String::from_utf8(read_stdin_bytes(stdin)?).map_err(|error| {
-        let encoding = crate::cache::json::wrong_encoding_hint(error.as_bytes());
-        stdin_error(
-            encoding
-                .map_or_else(|| "the input is not UTF-8; store bytes with --content-type".to_owned(), str::to_owned),
-        )
+    let mut text = String::from_utf8(read_stdin_bytes(stdin)?).map_err(|_| {
+        stdin_error("the input is not UTF-8; convert it, or store bytes with --content-type".to_owned())
     })?;
 
     let newline_len = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
@@ -140,7 +116,7 @@ mod tests {
     use super::*;
 
     fn value_of(argument: &str, stdin: &str) -> String {
-        parse_value(argument, stdin.as_bytes(), false).unwrap().get().to_owned()
+        parse_value(argument, stdin.as_bytes(), false).unwrap()
     }
 
     #[test]
@@ -152,6 +128,7 @@ mod tests {
             ("\u{feff}{\"a\":1}", "{\"a\":1}"),
             ("\"42\"", "\"42\""),
             ("null", "null"),
+            (r#"{"$serde_json::private::RawValue":"1"}"#, r#"{"$serde_json::private::RawValue":"1"}"#),
             ("Alice", "\"Alice\""),
             ("{oops", "\"{oops\""),
             ("", "\"\""),
@@ -163,15 +140,12 @@ mod tests {
     }
 
     #[test]
-    fn json_is_recognised_after_comments_and_fences() {
-        for start in
-            ["", "\u{feff}", "// a\n", "# a\r\n\r\n", "/* a\nb */ ", "<!-- a -->", "```json\n// a\n", "~~~\n", "`"]
-        {
-            assert!(looks_like_json(&format!("{start}[1]")), "{start:?}");
-            assert!(looks_like_json(&format!("{start}{{}}")), "{start:?}");
+    fn only_text_that_starts_with_a_bracket_looks_like_json() {
+        for text in ["[1,]", "\u{feff} {a}"] {
+            assert!(looks_like_json(text), "{text:?}");
         }
 
-        for text in ["", "#fff", "// {}", "/* {}", "```", "```sh\nls\n```", "# Title\nSee [1]"] {
+        for text in ["", "#fff", "// a\n{}", "See [1]"] {
             assert!(!looks_like_json(text), "{text:?}");
         }
     }
@@ -201,7 +175,7 @@ mod tests {
         assert_eq!(value_of("-", "two\n\n"), "\"two\\n\"");
         assert_eq!(value_of("-", "[1,\n2]\n"), "[1,\n2]");
 
-        for (bytes, names) in [(&b"\xff"[..], "UTF-8"), (b"\xff\xfe1\0", "UTF-16")] {
+        for (bytes, names) in [(&b"\xff"[..], "UTF-8"), (b"\xff\xfe1\0", "--content-type")] {
             let error = parse_value("-", bytes, false).unwrap_err();
             assert!(error.code == Code::Usage && error.message.contains(names), "{error}");
         }

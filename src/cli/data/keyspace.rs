@@ -5,7 +5,6 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use super::input::warn_if_pattern;
 use crate::cli::common::client::ClientArgs;
@@ -66,7 +65,7 @@ impl SelectionArgs {
     }
 
     /// Sends `count` and returns its response. Warns if a pattern may be the reason that nothing matches.
-    async fn request_count(&self, client: &ClientArgs) -> Result<Box<RawValue>, CliError> {
+    async fn request_count(&self, client: &ClientArgs) -> Result<String, CliError> {
         let body = json!({ "prefix": self.prefix, "tag": self.tag });
         let response = client.request("count", body.to_string()).await?;
 
@@ -139,7 +138,7 @@ pub(in crate::cli) async fn top(TopArgs { limit, client }: TopArgs) -> CommandRe
     let response = client.request("hot", json!({ "limit": limit }).to_string()).await?;
 
     if output.json {
-        return output.line(response.get());
+        return output.line(&response);
     }
 
     let keys = optional_field::<Vec<HotRow>>(&response, "keys")?.unwrap_or_default();
@@ -196,8 +195,8 @@ pub(in crate::cli) async fn count(CountArgs { selection, client }: CountArgs) ->
     let mut output = client.output();
     let response = selection.request_count(&client).await?;
     match field(&response, "count")? {
-        Some(count) if !output.json => output.line(count.get()),
-        _ => output.line(response.get()),
+        Some(count) if !output.json => output.line(count),
+        _ => output.line(&response),
     }
 }
 
@@ -215,7 +214,7 @@ pub(in crate::cli) async fn invalidate(
         let count = field(&response, "count")?.map_or_else(|| "?".to_owned(), display_text);
         let text = format!("would invalidate {count} {} in ring '{ring}'", if count == "1" { "key" } else { "keys" });
 
-        return output.line(if output.json { response.get() } else { &text });
+        return output.line(if output.json { &response } else { &text });
     }
 
     let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "all": all });
@@ -223,7 +222,7 @@ pub(in crate::cli) async fn invalidate(
     // The response does not say whether any key matched.
     selection.warn_if_pattern();
 
-    if output.json { output.line(response.get()) } else { output.line(&format!("invalidated in ring '{ring}'")) }
+    if output.json { output.line(&response) } else { output.line(&format!("invalidated in ring '{ring}'")) }
 }
 
 #[cfg(test)]

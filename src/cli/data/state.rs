@@ -8,7 +8,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
 use futures::StreamExt;
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use super::input::{parse_bytes, warn_if_pattern};
 use crate::cli::common::client::{ClientArgs, call_failure};
@@ -20,7 +19,7 @@ use crate::rpc::{CallError, Rejection};
 use crate::state::{
     EventKind, JobReport, JobStage, KeyReport, ReplyEvent, STATE_KIND, StateClient, TurnSummary, WaitingWork,
 };
-use crate::types::{ErrorCode, NOT_EXECUTED};
+use crate::types::{ErrorCode, JsonText, NOT_EXECUTED};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
@@ -290,7 +289,7 @@ fn describe_waiting(work: &WaitingWork) -> String {
 }
 
 async fn watch(WatchStateArgs { target, operation, body, cursor, count }: WatchStateArgs) -> CommandResult {
-    if let Some(Err(error)) = body.as_deref().map(serde_json::from_str::<&RawValue>) {
+    if let Some(Err(error)) = body.as_deref().map(|body| JsonText::parse(body.as_bytes())) {
         return Err(CliError::new(Code::Usage, format!("the body is not valid JSON: {error}")).into());
     }
 
@@ -339,7 +338,7 @@ fn print_event(event: &ReplyEvent, output: &mut Output) -> CommandResult {
 }
 
 fn print_reply(reply: &[u8], output: &mut Output) -> CommandResult {
-    let json_line = serde_json::from_slice::<&RawValue>(reply).map(|json| json.get().replace(['\r', '\n'], " "));
+    let json_line = JsonText::parse(reply).map(|json| json.as_str().replace(['\r', '\n'], " "));
 
     match json_line {
         Ok(line) if output.json => output.line(&format!(r#"{{"event":"reply","reply":{line}}}"#)),

@@ -8,10 +8,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::de::{DeserializeOwned, Error, IgnoredAny};
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::connect::{ServerVersion, parse_version};
-use crate::types::deserialize_json_value;
 
 /// Settings together with their JSON, so that an update preserves those that `T` lacks.
 #[derive(Clone, Default, PartialEq)]
@@ -29,7 +28,7 @@ impl<T> WithJson<T> {
 impl WithJson<ConsumerConfig> {
     pub(crate) fn set_metadata(&mut self, key: &str, text: String) {
         self.json["metadata"][key] = text.as_str().into();
-        self.decoded.metadata.0[key] = text.into();
+        self.decoded.metadata.0.insert(key.to_owned(), text.into());
     }
 }
 
@@ -43,10 +42,26 @@ impl<T> Deref for WithJson<T> {
 
 impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for WithJson<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = deserialize_json_value(deserializer)?;
+        let json = Option::deserialize(deserializer)?.map_or(Value::Null, Settings::into_json);
         let decoded = null_as_default(&json).map_err(D::Error::custom)?;
 
         Ok(Self { decoded, json })
+    }
+}
+
+/// Users choose the keys of the metadata. Unlike a `Value`, a `Map` gives none of its own keys a special meaning.
+#[derive(Deserialize)]
+struct Settings {
+    metadata: Option<Map<String, Value>>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
+}
+
+impl Settings {
+    fn into_json(self) -> Value {
+        let metadata = self.metadata.map(|metadata| ("metadata".to_owned(), Value::Object(metadata)));
+
+        self.others.into_iter().chain(metadata).collect()
     }
 }
 
@@ -92,11 +107,11 @@ pub(super) fn unix_nanos(time: SystemTime) -> u64 {
 }
 
 #[derive(Clone, Default, PartialEq, Deserialize)]
-pub(crate) struct Metadata(#[serde(deserialize_with = "deserialize_json_value")] Value);
+pub(crate) struct Metadata(#[serde(deserialize_with = "null_as_default")] Map<String, Value>);
 
 impl Metadata {
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
-        self.0[key].as_str()
+        self.0.get(key)?.as_str()
     }
 
     /// Whether the server that has described the stream or consumer has at least `version`. Behind a leaf node or in a
@@ -400,9 +415,10 @@ mod tests {
 
     #[test]
     fn metadata_with_the_key_that_serde_json_uses_internally_stays_text() {
-        let text = r#"{"$serde_json::private::RawValue":"1"}"#;
-        let metadata: WithJson<Metadata> = serde_json::from_str(text).unwrap();
+        let config = json!({ "metadata": { "$serde_json::private::RawValue": "1" } });
+        let info: ConsumerInfo = from_value(json!({ "config": config })).unwrap();
 
-        assert_eq!(metadata.get("$serde_json::private::RawValue"), Some("1"));
+        assert_eq!(info.config.metadata.get("$serde_json::private::RawValue"), Some("1"));
+        assert_eq!(*info.config.json(), config);
     }
 }

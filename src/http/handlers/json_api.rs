@@ -11,14 +11,13 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::Value;
-use serde_json::value::to_raw_value;
 
 use super::rest::{finish_read, is_modified, not_modified};
 use super::state::{AdmittedRead, AppState};
 use crate::cache::batch::{BatchRequest, parse_items};
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::fields::Field;
-use crate::cache::json::{self, BodyOptions, RequestFields, ResponseOrigin, strip_bom, wrong_encoding_hint};
+use crate::cache::json::{self, BodyOptions, RequestFields, ResponseOrigin, strip_bom};
 use crate::cache::misnamed_fields::{has_field, reject_options_outside_body};
 use crate::cache::plain;
 use crate::cache::selection_params::SelectionParams;
@@ -56,7 +55,7 @@ pub(in crate::http) async fn set(
     let mut defaults = Vec::new();
     for name in VALUE_PARAMETERS {
         let text = parameter(uri.query().unwrap_or(""), name)?;
-        defaults.extend(text.and_then(|text| to_raw_value(&text).ok()).map(|json| (name, json)));
+        defaults.extend(text.map(|text| (name, Value::from(text).to_string())));
     }
 
     let mut fields = RequestFields::read("set", &body.bytes)?;
@@ -80,9 +79,12 @@ pub(in crate::http) async fn set(
     json_response(&request.command, &cache.run(key, &request.command).await?)
 }
 
-/// Blames the encoding headers for a body that is evidently not JSON. JSON is accepted whatever they say.
+/// Blames the encoding headers for a body that is not even text. JSON is accepted whatever they say.
 fn explain_encoded(headers: &HeaderMap, body: &[u8]) -> Result<(), ApiError> {
-    if wrong_encoding_hint(body).is_some() { reject_encoded(headers) } else { Ok(()) }
+    match reject_encoded(headers) {
+        Err(error) if str::from_utf8(body).is_err() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Rejects headers and parameters for options that these endpoints take in the body. `json` is the body of a `set`, and

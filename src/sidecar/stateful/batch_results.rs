@@ -5,16 +5,15 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
-use super::contract::{describe_syntax_error, parse_object};
+use super::contract::describe_syntax_error;
 use crate::consumer::BatchItem;
-use crate::sidecar::json::without_byte_order_mark;
+use crate::types::{Scanner, strip_bom};
 
-#[derive(Deserialize)]
-struct KeyField<'a> {
-    #[serde(borrow)]
-    key: Option<ResultKey<'a>>,
+/// The JSON of one result, and of its field `key`.
+struct ResultText<'a> {
+    json: &'a str,
+    key: Option<&'a str>,
 }
 
 /// Serde borrows a `Cow` only if it is not within an `Option`.
@@ -26,13 +25,13 @@ struct ResultKey<'a>(#[serde(borrow)] Cow<'a, str>);
 /// # Errors
 /// The reason that the batch has failed as a whole.
 pub(super) fn decode_batch(body: &Bytes, items: &[BatchItem]) -> Result<Vec<Bytes>, String> {
-    let json = without_byte_order_mark(body);
-    let results: Vec<&RawValue> = serde_json::from_slice(json).map_err(|error| {
+    let json = strip_bom(body);
+    let results = split_results(json).map_err(|error| {
         format!("expected a list with one result per message: {:.100}", describe_syntax_error(json, &error))
     })?;
 
-    let keys = results.iter().map(|result| key_of(result)).collect::<Result<Vec<_>, _>>()?;
-    let results = Vec::from_iter(results.iter().map(|result| body.slice_ref(result.get().as_bytes())));
+    let keys = results.iter().map(key_of).collect::<Result<Vec<_>, _>>()?;
+    let results = Vec::from_iter(results.iter().map(|result| body.slice_ref(result.json.as_bytes())));
 
     if keys.iter().any(Option::is_some) {
         return match_by_key(items, &keys, results);
@@ -45,16 +44,46 @@ pub(super) fn decode_batch(body: &Bytes, items: &[BatchItem]) -> Result<Vec<Byte
     Ok(results)
 }
 
+fn split_results(json: &[u8]) -> serde_json::Result<Vec<ResultText<'_>>> {
+    let mut scanner = Scanner::new(json);
+    let mut results = Vec::new();
+
+    scanner.array(|scanner| {
+        results.push(scan_result(scanner)?);
+        Ok(())
+    })?;
+
+    scanner.end()?;
+    Ok(results)
+}
+
 /// A result that is no object has no key. It fails only its own message, unless the others have keys.
-fn key_of(result: &RawValue) -> Result<Option<Cow<'_, str>>, String> {
-    if !result.get().starts_with('{') {
-        return Ok(None);
+fn scan_result<'a>(scanner: &mut Scanner<'a>) -> serde_json::Result<ResultText<'a>> {
+    if scanner.peek() != Some(b'{') {
+        return Ok(ResultText { json: scanner.value()?, key: None });
     }
 
-    let field: KeyField<'_> =
-        parse_object(result.get().as_bytes()).map_err(|reason| format!(r#"in the "key" of a result: {reason}"#))?;
+    let mut key = None;
+    let json = scanner.value_with(|scanner| {
+        scanner.object(|scanner, name| {
+            let value = scanner.value()?;
+            if name == "key" {
+                key = Some(value);
+            }
 
-    Ok(field.key.map(|key| key.0))
+            Ok(())
+        })
+    })?;
+
+    Ok(ResultText { json, key })
+}
+
+fn key_of<'a>(result: &ResultText<'a>) -> Result<Option<Cow<'a, str>>, String> {
+    let Some(json) = result.key else { return Ok(None) };
+    let key: Option<ResultKey<'_>> = serde_json::from_str(json)
+        .map_err(|error| format!(r#"in the "key" of a result: {:.300}"#, error.to_string()))?;
+
+    Ok(key.map(|key| key.0))
 }
 
 fn match_by_key(items: &[BatchItem], keys: &[Option<Cow<'_, str>>], results: Vec<Bytes>) -> Result<Vec<Bytes>, String> {

@@ -9,20 +9,17 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::consumer::{BATCH_MAX_BYTES, MESSAGES_PER_TURN_MAX};
 use crate::sidecar::contract::check_operations;
-use crate::sidecar::json::{
-    push_body, push_field, push_message, push_payload, push_plain_text, without_byte_order_mark,
-};
+use crate::sidecar::json::{any_value, push_body, push_field, push_message, push_payload, push_plain_text};
 use crate::state::{
     DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, JobAttempt, JobSpec, OutgoingMessage, PendingJob, RequestedSend,
     TimerUpdate, TurnEffects, TurnEvent, TurnInput, TurnMessages, TurnOutput, Update,
 };
-use crate::types::{SharedSort, describe_json_error, deserialize_json_value};
+use crate::types::{JsonText, SharedSort, describe_json_error, parse_json, strip_bom};
 
 pub(super) const MESSAGE_PATH: &str = "/message";
 /// Room for the field names, the ID, the timer and a message's details.
@@ -56,10 +53,10 @@ pub(super) struct OfferedOperations {
     #[serde(deserialize_with = "null_as_default")]
     pub(super) nulls: Nulls,
     /// Checked only if the node consumes.
-    #[serde(deserialize_with = "deserialize_json_value")]
+    #[serde(deserialize_with = "any_value")]
     pub(super) batch: Value,
     /// The same.
-    #[serde(deserialize_with = "deserialize_json_value")]
+    #[serde(deserialize_with = "any_value")]
     messages_per_turn: Value,
     /// Only a worker that keeps its own state has any.
     #[serde(deserialize_with = "null_as_default")]
@@ -121,21 +118,27 @@ pub(super) fn encode_job(job: &JobAttempt) -> Result<(String, Bytes), serde_json
     Ok((["/job/", job.operation()].concat(), json.into()))
 }
 
+/// `jobs` must not be empty.
 fn push_jobs(json: &mut Vec<u8>, jobs: &BTreeMap<String, PendingJob>) -> Result<(), serde_json::Error> {
-    #[derive(Serialize)]
-    struct JobEntry<'a> {
-        operation: &'a str,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        progress: Option<&'a RawValue>,
-    }
+    json.extend_from_slice(br#""jobs":{"#);
 
-    let mut entries = BTreeMap::new();
     for (name, job) in jobs {
-        let progress = job.progress().map(serde_json::from_str).transpose()?;
-        entries.insert(name, JobEntry { operation: job.operation(), progress });
+        serde_json::to_writer(&mut *json, name)?;
+        json.extend_from_slice(b":{");
+        push_field(json, "operation", job.operation())?;
+
+        if let Some(progress) = job.progress() {
+            push_payload(json, "progress", progress.as_bytes())?;
+        }
+
+        json.pop();
+        json.extend_from_slice(b"},");
     }
 
-    push_field(json, "jobs", &entries)
+    json.pop();
+    json.extend_from_slice(b"},");
+
+    Ok(())
 }
 
 fn push_messages(json: &mut Vec<u8>, messages: &TurnMessages) -> Result<(), serde_json::Error> {
@@ -258,23 +261,23 @@ fn delay_of(seconds: f64) -> Duration {
 #[serde(default, deny_unknown_fields)]
 struct TurnResponse<'a> {
     #[serde(borrow, deserialize_with = "present")]
-    state: Option<&'a RawValue>,
+    state: Option<JsonText<'a>>,
     #[serde(borrow)]
-    reply: Option<&'a RawValue>,
+    reply: Option<JsonText<'a>>,
     /// In seconds.
     #[serde(deserialize_with = "present")]
     timer: Option<Option<f64>>,
     #[serde(borrow, deserialize_with = "present")]
-    publish: Option<Option<Vec<&'a RawValue>>>,
+    publish: Option<Option<Vec<JsonText<'a>>>>,
     #[serde(deserialize_with = "null_as_default")]
     clear: Vec<ClearedField>,
     #[serde(borrow, deserialize_with = "present")]
-    send: Option<Option<Vec<&'a RawValue>>>,
+    send: Option<Option<Vec<JsonText<'a>>>>,
     /// In seconds.
     #[serde(deserialize_with = "present")]
     timers: Option<Option<BTreeMap<String, Option<f64>>>>,
     #[serde(borrow, deserialize_with = "present")]
-    jobs: Option<Option<BTreeMap<String, Option<&'a RawValue>>>>,
+    jobs: Option<Option<BTreeMap<String, Option<JsonText<'a>>>>>,
     /// Repeats that of the turn.
     key: Option<String>,
 }
@@ -322,7 +325,7 @@ pub(super) struct TurnResult {
 struct PublishedMessage<'a> {
     subject: String,
     #[serde(default, borrow)]
-    body: Option<&'a RawValue>,
+    body: Option<JsonText<'a>>,
     body_base64: Option<String>,
     headers: Option<BTreeMap<String, String>>,
 }
@@ -333,7 +336,7 @@ struct SendFields<'a> {
     key: String,
     operation: String,
     #[serde(default, borrow)]
-    body: Option<&'a RawValue>,
+    body: Option<JsonText<'a>>,
     body_base64: Option<String>,
 }
 
@@ -342,7 +345,7 @@ struct SendFields<'a> {
 struct JobFields<'a> {
     operation: String,
     #[serde(default, borrow)]
-    body: Option<&'a RawValue>,
+    body: Option<JsonText<'a>>,
     body_base64: Option<String>,
     /// In seconds.
     timeout: Option<f64>,
@@ -359,14 +362,14 @@ fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(des
 
 /// Serde would also accept an array, and assign its elements to the fields in order.
 pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
-    let json = without_byte_order_mark(json).trim_ascii();
+    let json = strip_bom(json).trim_ascii();
 
     if !json.starts_with(b"{") {
         let start = String::from_utf8_lossy(&json[..json.len().min(60)]);
         return Err(format!("'{}' is not a JSON object", start.escape_debug()));
     }
 
-    serde_json::from_slice(json).map_err(|error| format!("{:.300}", describe_syntax_error(json, &error)))
+    parse_json(json).map_err(|error| format!("{:.300}", describe_syntax_error(json, &error)))
 }
 
 /// Names a common mistake, such as the `NaN` of Python's encoder. An error about a field keeps that field's name.
@@ -391,7 +394,7 @@ pub(super) fn decode_response(body: &[u8], key: &str, nulls: Nulls) -> Result<Tu
         ));
     }
 
-    let state = response.state.map(|state| (state.get() != "null").then(|| Arc::from(state.get())));
+    let state = response.state.map(|state| (state.as_str() != "null").then(|| Arc::from(state.as_str())));
     let clears_state = response.clear.contains(&ClearedField::State);
     let state = update_of("state", state, clears_state, nulls)?;
 
@@ -417,7 +420,7 @@ pub(super) fn decode_response(body: &[u8], key: &str, nulls: Nulls) -> Result<Tu
 
     let published = response.publish.flatten().unwrap_or_default();
     let messages = published.into_iter().map(decode_message).collect::<Result<_, _>>()?;
-    let reply = Bytes::copy_from_slice(response.reply.map_or("null", RawValue::get).as_bytes());
+    let reply = Bytes::copy_from_slice(response.reply.map_or("null", JsonText::as_str).as_bytes());
 
     let sends = response.send.flatten().into_iter().flatten().map(decode_send).collect::<Result<_, _>>()?;
     let timers = timer_updates(timer, response.timers.flatten().unwrap_or_default(), &response.clear)?;
@@ -470,7 +473,7 @@ fn timer_updates(
 
 fn add_jobs(
     effects: &mut TurnEffects,
-    started: BTreeMap<String, Option<&RawValue>>,
+    started: BTreeMap<String, Option<JsonText<'_>>>,
     cleared: &[ClearedField],
 ) -> Result<(), String> {
     for field in cleared {
@@ -489,8 +492,8 @@ fn add_jobs(
     Ok(())
 }
 
-fn decode_job(json: &RawValue) -> Result<JobSpec, String> {
-    let JobFields { operation, body, body_base64, timeout, attempts } = parse_object(json.get().as_bytes())?;
+fn decode_job(json: JsonText<'_>) -> Result<JobSpec, String> {
+    let JobFields { operation, body, body_base64, timeout, attempts } = parse_object(json.as_str().as_bytes())?;
 
     Ok(JobSpec {
         operation: operation.into(),
@@ -501,28 +504,28 @@ fn decode_job(json: &RawValue) -> Result<JobSpec, String> {
 }
 
 /// Unlike in a published message, a string stays JSON, so that the handler gets the same `body`.
-fn decode_body(owner: &str, json: Option<&RawValue>, base64: Option<String>) -> Result<Bytes, String> {
+fn decode_body(owner: &str, json: Option<JsonText<'_>>, base64: Option<String>) -> Result<Bytes, String> {
     match (json, base64) {
         (Some(_), Some(_)) => Err(format!("a {owner} has both body and body_base64")),
         (None, Some(encoded)) => {
             BASE64.decode(encoded).map(Bytes::from).map_err(|error| format!("body_base64: {error}"))
         }
-        (json, None) => Ok(Bytes::copy_from_slice(json.map_or("", RawValue::get).as_bytes())),
+        (json, None) => Ok(Bytes::copy_from_slice(json.map_or("", JsonText::as_str).as_bytes())),
     }
 }
 
-fn decode_send(json: &RawValue) -> Result<RequestedSend, String> {
+fn decode_send(json: JsonText<'_>) -> Result<RequestedSend, String> {
     let in_send = |reason: String| format!(r#"in "send": {reason}"#);
-    let SendFields { key, operation, body, body_base64 } = parse_object(json.get().as_bytes()).map_err(in_send)?;
+    let SendFields { key, operation, body, body_base64 } = parse_object(json.as_str().as_bytes()).map_err(in_send)?;
 
     Ok(RequestedSend { key, operation, body: decode_body("send", body, body_base64).map_err(in_send)? })
 }
 
-fn decode_message(json: &RawValue) -> Result<OutgoingMessage, String> {
+fn decode_message(json: JsonText<'_>) -> Result<OutgoingMessage, String> {
     let in_publish = |reason: String| format!(r#"in "publish": {reason}"#);
-    let message: PublishedMessage<'_> = parse_object(json.get().as_bytes()).map_err(in_publish)?;
+    let message: PublishedMessage<'_> = parse_object(json.as_str().as_bytes()).map_err(in_publish)?;
 
-    let body = match (message.body.map(RawValue::get), message.body_base64) {
+    let body = match (message.body.map(JsonText::as_str), message.body_base64) {
         (Some(_), Some(_)) => return Err(in_publish("a message has both body and body_base64".to_owned())),
         (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| in_publish(format!("body_base64: {error}")))?,
         (Some(json), None) if json.starts_with('"') => {
@@ -733,7 +736,7 @@ mod tests {
         #[test]
         fn any_accepted_state_is_valid_json(body in r#"\{"(state|timer|reply|send|timers|jobs|clear)":[-\[\]{}",:0-9e.nul\\ ]{0,12}\}"#) {
             if let Ok(TurnOutput { effects: TurnEffects { state: Update::Set(state), .. }, .. }) = decode(body.as_bytes()) {
-                prop_assert!(serde_json::from_str::<&RawValue>(&state).is_ok());
+                prop_assert!(JsonText::parse(state.as_bytes()).is_ok());
             }
         }
     }

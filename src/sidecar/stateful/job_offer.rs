@@ -5,12 +5,11 @@
 
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::contract::parse_object;
 use crate::sidecar::contract::OPERATIONS_MAX;
 use crate::state::{JobLimits, check_job_operation};
-use crate::types::parse_json_value;
+use crate::types::{JsonText, parse_json_value};
 
 const EXPECTED: &str = r#"expected each operation with the number of jobs that may run at once, as in {"charge": 20}"#;
 /// Jobs may take this fraction (1/n) of the open files. Callers, watches and the logs need the rest.
@@ -20,9 +19,9 @@ const DESCRIPTOR_DIVISOR: u64 = 5;
 #[derive(Default, Deserialize)]
 struct JobFields<'a> {
     #[serde(borrow)]
-    jobs: Option<&'a RawValue>,
+    jobs: Option<JsonText<'a>>,
     #[serde(borrow)]
-    results: Option<&'a RawValue>,
+    results: Option<JsonText<'a>>,
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +37,7 @@ impl JobOffer {
     pub(super) fn parse(health: &[u8], descriptors: Option<u64>) -> Self {
         let JobFields { jobs, results } = parse_object(health).unwrap_or_default();
         let mut limits = jobs.map(parse_limits).unwrap_or_default();
-        let requires_results = results.is_some_and(|json| json.get() == r#""required""#);
+        let requires_results = results.is_some_and(|json| json.as_str() == r#""required""#);
 
         let mut warnings = Vec::new();
         warnings.extend(
@@ -46,7 +45,7 @@ impl JobOffer {
         );
         warnings.extend(fit_descriptors(&mut limits, descriptors));
 
-        if let Some(value) = results.filter(|_| !requires_results).map(RawValue::get) {
+        if let Some(value) = results.filter(|_| !requires_results).map(JsonText::as_str) {
             warnings.push(format!(r#"ignoring "results": {value:.64} in the worker's /health: expected "required""#));
         }
 
@@ -54,11 +53,11 @@ impl JobOffer {
     }
 }
 
-fn parse_limits(jobs: &RawValue) -> JobLimits {
+fn parse_limits(jobs: JsonText<'_>) -> JobLimits {
     let rejected = |problem| JobLimits { problem: Some(problem), ..JobLimits::default() };
 
-    let Ok(Value::Object(entries)) = parse_json_value(jobs.get().as_bytes()) else {
-        return rejected(format!("{EXPECTED}, but found {:.64}", jobs.get()));
+    let Ok(Value::Object(entries)) = parse_json_value(jobs.as_str().as_bytes()) else {
+        return rejected(format!("{EXPECTED}, but found {:.64}", jobs.as_str()));
     };
 
     let mut limits = JobLimits::default();

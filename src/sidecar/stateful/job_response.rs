@@ -6,11 +6,10 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
 use super::contract::parse_object;
-use crate::sidecar::json::without_byte_order_mark;
 use crate::state::{CHANGE_MAX_BYTES, PROGRESS_MAX_BYTES};
+use crate::types::{JsonText, strip_bom};
 
 /// For the white space around a value, and the names of fields.
 const SPACE_MAX_BYTES: usize = 1024;
@@ -47,7 +46,7 @@ struct JobObject<'a> {
 }
 
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de str>, D::Error> {
-    <&RawValue>::deserialize(deserializer).map(|value| Some(value.get()))
+    JsonText::deserialize(deserializer).map(|value| Some(value.as_str()))
 }
 
 /// A byte that structures the fields of an object.
@@ -258,7 +257,7 @@ impl JobDecoder {
     /// Returns the bytes from the start of the next object.
     fn skip_to_object<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], String> {
         while let [byte, rest @ ..] = bytes {
-            let has_stray_text = !without_byte_order_mark(&self.stray).is_empty();
+            let has_stray_text = !strip_bom(&self.stray).is_empty();
 
             match byte {
                 b'{' if !has_stray_text => {
@@ -277,7 +276,7 @@ impl JobDecoder {
     }
 
     fn describe_stray_text(&self) -> String {
-        let text = String::from_utf8_lossy(without_byte_order_mark(&self.stray).trim_ascii());
+        let text = String::from_utf8_lossy(strip_bom(&self.stray).trim_ascii());
 
         format!(r#"'{}' is not a JSON object such as {{"result": 1}}"#, text.replace(char::is_control, " "))
     }
@@ -317,7 +316,7 @@ impl JobDecoder {
             return invalid("it ends in the middle of a JSON object");
         }
 
-        match (without_byte_order_mark(&self.stray).trim_ascii(), &self.last) {
+        match (strip_bom(&self.stray).trim_ascii(), &self.last) {
             (b"null", LastObject::None) | (b"", LastObject::None | LastObject::Empty)
                 if empty_end == EmptyEnd::Failure =>
             {
@@ -476,7 +475,7 @@ mod tests {
             chunk_bytes in 1..9_usize,
         ) {
             let (reports, result) = decode(body.as_bytes(), chunk_bytes);
-            prop_assert!(result.iter().all(|json| serde_json::from_slice::<&RawValue>(json).is_ok()));
+            prop_assert!(result.iter().all(|json| JsonText::parse(json).is_ok()));
             prop_assert_eq!((reports, result), decode(body.as_bytes(), 1000));
         }
 

@@ -12,8 +12,6 @@ use http_body_util::Full;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, RETRY_AFTER, SERVER};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc2822;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
@@ -274,19 +272,12 @@ fn crash_error(verdict: &JobVerdict, reason: &str) -> JobError {
 /// A date counts from the response's own `Date`, so that no clocks are compared.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text_of = |name| headers.get(name)?.to_str().ok();
-    let date_of = |name| parse_date(text_of(name)?);
+    let date_of = |name| httpdate::parse_http_date(text_of(name)?).ok();
 
     match text_of(RETRY_AFTER)?.parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => (date_of(RETRY_AFTER)? - date_of(DATE)?).try_into().ok(),
+        Err(_) => date_of(RETRY_AFTER)?.duration_since(date_of(DATE)?).ok(),
     }
-}
-
-/// Some libraries write the date of an email, with a numeric zone, in place of one of HTTP's three formats.
-fn parse_date(text: &str) -> Option<OffsetDateTime> {
-    let http_date = httpdate::parse_http_date(text).ok().map(OffsetDateTime::from);
-
-    http_date.or_else(|| OffsetDateTime::parse(text, &Rfc2822).ok())
 }
 
 #[cfg(test)]
@@ -304,8 +295,10 @@ mod tests {
         let seconds = values.map(|value| delay_of(value).map(|delay| delay.as_secs_f64()));
         assert_eq!(seconds, [Some(7.0), Some(1.5), Some(120.0), None, None, None]);
 
-        for date in ["Sunday, 03-Jan-27 10:02:00 GMT", "Sun Jan  3 10:02:00 2027", "Sun, 03 Jan 2027 11:02:00 +0100"] {
+        for date in ["Sunday, 03-Jan-27 10:02:00 GMT", "Sun Jan  3 10:02:00 2027"] {
             assert_eq!(delay_of(date), Some(Duration::from_secs(120)), "{date}");
         }
+
+        assert_eq!(delay_of("Sun, 03 Jan 2027 11:02:00 +0100"), None, "the date of an email is no HTTP date");
     }
 }

@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use serde_json::value::RawValue;
-
 use super::jobs;
 use crate::service::{CallerHeaders, Grant, Request, ServiceError};
 use crate::state::api::handler::TurnOutput;
@@ -23,7 +21,7 @@ use crate::state::protocol::operation::InternalOperation;
 use crate::state::turns::executor::TurnExecutor;
 use crate::state::turns::transition::{OwnerResult, TurnCommand, TurnStart};
 use crate::state::turns::validation::parse_key;
-use crate::types::{ErrorCode, NOT_EXECUTED, describe_json_error};
+use crate::types::{ErrorCode, JsonText, NOT_EXECUTED, describe_json_error, strip_bom};
 
 impl TurnExecutor {
     /// A repair is a write without the handler. It is deduplicated, because a late duplicate would undo newer turns.
@@ -186,13 +184,13 @@ fn excerpt(body: &[u8]) -> String {
 }
 
 fn plan_replacement(payload: &[u8]) -> Result<TurnOutput, ServiceError> {
-    let text = payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload);
+    let text = strip_bom(payload);
     let invalid = |error| {
         let cause = describe_json_error(text, &error);
         ServiceError::bad_request(format!("{NOT_EXECUTED}: the state is not valid JSON: {cause}"))
     };
 
-    let state = serde_json::from_slice::<&RawValue>(text).map_err(invalid)?.get();
+    let state = JsonText::parse(text).map_err(invalid)?.as_str();
 
     // A script whose filter has found nothing would otherwise erase the state.
     if state == "null" {

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
 
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, describe_json_error};
+use crate::types::{ErrorCode, JsonText, describe_json_error, parse_json, strip_bom};
 
 /// A cursor is repeated in the ID of every event.
 const CURSOR_MAX_BYTES: usize = 256;
@@ -20,7 +19,7 @@ pub(crate) struct Cursor(Arc<str>);
 
 impl Cursor {
     pub(crate) fn parse(json: &[u8]) -> Result<Self, ServiceError> {
-        let value = serde_json::from_slice(json).map_err(|error| {
+        let value = JsonText::parse(json).map_err(|error| {
             let cause = describe_json_error(json, &error);
             ServiceError::bad_request(format!("the cursor is not valid JSON, such as null or \"a1\": {cause}"))
         })?;
@@ -28,14 +27,14 @@ impl Cursor {
         Self::of_value(value, "the cursor")
     }
 
-    fn of_value(value: &RawValue, description: &str) -> Result<Self, ServiceError> {
-        let size = value.get().len();
+    fn of_value(value: JsonText<'_>, description: &str) -> Result<Self, ServiceError> {
+        let size = value.as_str().len();
         if size > CURSOR_MAX_BYTES {
             let message = format!("{description} has {size} bytes, over the limit of {CURSOR_MAX_BYTES} bytes");
             return Err(ServiceError::new(ErrorCode::TooLarge, message));
         }
 
-        Ok(Self(value.get().into()))
+        Ok(Self(value.as_str().into()))
     }
 
     pub(crate) fn as_str(&self) -> &str {
@@ -52,12 +51,12 @@ impl Cursor {
 }
 
 fn object_text(json: &[u8]) -> &[u8] {
-    json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json).trim_ascii()
+    strip_bom(json).trim_ascii()
 }
 
 /// `None` unless the text is a JSON object.
-fn fields_of(json: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
-    serde_json::from_slice(object_text(json)).ok()
+fn fields_of(json: &[u8]) -> Option<BTreeMap<String, JsonText<'_>>> {
+    parse_json(object_text(json)).ok()
 }
 
 /// Fails unless a cursor can be added to the body.
@@ -84,8 +83,8 @@ impl Continuation {
     /// `cursor` is that of the read.
     pub(super) fn after(reply: &[u8], cursor: &Cursor) -> Result<Self, ServiceError> {
         let fields = fields_of(reply).unwrap_or_default();
-        let next = fields.get(FIELD).map(|value| Cursor::of_value(value, "the cursor in the reply")).transpose()?;
-        let has_more = fields.get("more").is_some_and(|value| value.get() == "true");
+        let next = fields.get(FIELD).map(|value| Cursor::of_value(*value, "the cursor in the reply")).transpose()?;
+        let has_more = fields.get("more").is_some_and(|value| value.as_str() == "true");
 
         Ok(Self { cursor: next.unwrap_or_else(|| cursor.clone()), has_more })
     }

@@ -79,7 +79,6 @@ fn mistake_at_start(text: &[u8]) -> Option<&'static str> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::Value;
-    use serde_json::value::RawValue;
 
     use super::*;
 
@@ -97,7 +96,7 @@ mod tests {
             ("[1 2,]", "expected `,` or `]` at line 1 column 4"),
         ] {
             let parsed = serde_json::from_str::<Value>(text).unwrap_err();
-            let skipped = serde_json::from_str::<&RawValue>(text).unwrap_err();
+            let skipped = crate::types::JsonText::parse(text.as_bytes()).unwrap_err();
 
             for error in [parsed, skipped] {
                 let description = describe_json_error(text.as_bytes(), &error);

@@ -1,40 +1,25 @@
 //! Reads text that users or callers have written, and explains its mistakes. Also formats parts of messages.
 
 mod json_error;
-mod json_value;
 #[cfg(feature = "http")]
 mod nearest_name;
 mod operation;
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use humantime::DurationError;
 
 pub(crate) use json_error::describe_json_error;
-#[cfg(test)]
-pub(crate) use json_value::json_nested_in_strings;
-#[cfg(feature = "http")]
-pub(crate) use json_value::parse_json_object;
-pub(crate) use json_value::{deserialize_json_value, parse_json_value};
 #[cfg(feature = "http")]
 pub(crate) use nearest_name::nearest_name;
 #[cfg(feature = "cli")]
 pub(crate) use operation::OPERATION_PARAMETER_SEPARATOR;
 pub(crate) use operation::{GET_AND_TOUCH, may_write, split_operation};
 
-const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
-
-/// A size with one decimal and a binary unit, such as `1.5 MiB`.
+/// A size with a binary unit, such as `1.5 MiB`.
 pub(crate) fn describe_bytes(bytes: u64) -> String {
-    let mut amount = bytes as f64 / 1024.0;
-    let mut unit = 0;
-
-    while amount >= 1024.0 && unit + 1 < UNITS.len() {
-        amount /= 1024.0;
-        unit += 1;
-    }
-
-    format!("{amount:.1} {}", UNITS[unit])
+    ByteSize(bytes).display().iec().to_string()
 }
 
 /// Limits `text` to `chars_max` characters. The last of them marks a cut.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use hyper::Method;
 use nats_ring::cache::{CacheClient, Condition, ContentType, Limits, NewEntry, Selection};
 use nats_ring::types::Consistency;
 use nats_ring::{RingClient, RingName};
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::common::cluster::Cluster;
 use super::common::eventually::eventually;
+use super::common::http::Http;
 use super::common::nats_server::{NatsServer, ServerOptions};
 use super::common::proxy::{MBIT, Proxy};
 use super::fixture::{READY, Run, cli_command, cli_json, finish, program, replica_counts, run_cli};
@@ -559,4 +561,32 @@ async fn both_commands_work_on_a_slow_link() {
 
     let report: Vec<Value> = finish(slow(&["import", "-", "--overwrite"]), &exported.out).await.documents();
     assert_eq!(report[0]["imported"], 800);
+}
+
+#[tokio::test]
+async fn values_with_the_keys_that_serde_json_uses_internally_survive_a_merge_an_export_and_an_import() {
+    const PUT: &str = r#"{"$serde_json::private::RawValue":"1","n":{"$serde_json::private::Number":"2"}}"#;
+    const PATCH: &str = r#"{"m":[{"$serde_json::private::RawValue":1.10}]}"#;
+
+    let cluster = one_node("").await;
+    let http = Http::with_limit(READY);
+    let url = cluster.nodes[0].url("/v1/keys/k").await;
+    let merged = format!("{},{}", PUT.trim_suffix('}'), PATCH.trim_prefix('{'));
+
+    let put = http.request(Method::PUT, &url, Some(PUT.into())).await.unwrap();
+    assert_eq!(put.status, 201, "{}", put.text());
+
+    let merge = finish(cli_command(&cluster, &["merge", "k", PATCH]), "").await;
+    assert_eq!(merge.code, Some(0), "{}", merge.err);
+
+    let export = finish(cli_command(&cluster, &["export", "-"]), "").await;
+    assert!(export.out.contains(&merged), "{}{}", export.out, export.err);
+
+    assert!(http.delete(&url).await.unwrap().status < 300);
+    let import = import_text(&cluster, &[], &export.out).await;
+    assert_eq!(import.code, Some(0), "{}", import.err);
+
+    assert_eq!(http.get(&url).await.unwrap().text(), merged);
+    assert_eq!(finish(cli_command(&cluster, &["get", "k"]), "").await.out.trim_end(), merged);
+    assert_eq!(finish(cli_command(&cluster, &["mget", "k"]), "").await.out.trim_end(), format!("k\t{merged}"));
 }

@@ -6,7 +6,6 @@
 //! Unknown fields are ignored unless they are evidently meant as an option (see `misnamed_fields` and `misspellings`).
 
 mod response;
-mod scanner;
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -33,16 +32,14 @@ use crate::cache::model::merge::ensure_object;
 use crate::cache::model::number::expected_number;
 use crate::cache::model::tags;
 use crate::service::ServiceError;
-use crate::types::{Consistency, Decimal, Version};
+use crate::types::{Consistency, Decimal, Version, has_escape};
 
 #[cfg(feature = "http")]
 pub(in crate::cache) use self::response::write_response;
 pub(crate) use self::response::{ResponseOrigin, render_response};
-pub(in crate::cache) use self::scanner::Scanner;
 pub(crate) use crate::cache::model::encoding::strip_bom;
-#[cfg(feature = "http")]
-pub(crate) use crate::cache::model::encoding::wrong_encoding_hint;
 pub(crate) use crate::cache::model::number::parse_number;
+pub(in crate::cache) use crate::types::Scanner;
 
 /// Maximum number of misnamed fields recorded. One is enough to reject the request.
 const MISNAMED_MAX: usize = 8;
@@ -278,8 +275,8 @@ impl<'a> RequestFields<'a> {
 
     /// Sets `content_type` or `encoding`, unless the body has that field.
     #[cfg(feature = "http")]
-    pub(crate) fn set_default(&mut self, name: &str, value: &'a serde_json::value::RawValue) {
-        self.rare.extend(Field::named(name).map(|field| (field, value.get())));
+    pub(crate) fn set_default(&mut self, name: &str, json: &'a str) {
+        self.rare.extend(Field::named(name).map(|field| (field, json)));
     }
 
     /// The command name of a batch item.
@@ -576,7 +573,7 @@ pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
 #[inline]
 fn borrow_string<'a>(field: &str, raw: &'a str) -> Result<Cow<'a, str>, ServiceError> {
     match raw.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
-        Some(text) if !scanner::has_escape(text) => Ok(Cow::Borrowed(text)),
+        Some(text) if !has_escape(text) => Ok(Cow::Borrowed(text)),
         _ => parse_string(field, raw).map(Cow::Owned),
     }
 }

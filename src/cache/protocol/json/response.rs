@@ -1,5 +1,6 @@
 //! Renders responses as JSON.
 
+use core::fmt::NumBuffer;
 use std::fmt;
 
 use base64::Engine;
@@ -150,15 +151,14 @@ fn write_base64(body: &mut Vec<u8>, value: &[u8]) {
 /// Ends a response with the fields `node` and `version`.
 #[inline(always)]
 fn write_last_fields(body: &mut Vec<u8>, node: &NodeName, version: Version) {
-    let mut number = itoa::Buffer::new();
     body.extend_from_slice(br#","node":""#);
 
     // Node names contain only letters, digits, `-` and `_`, so they need no escaping.
     body.extend_from_slice(node.as_str().as_bytes());
     body.extend_from_slice(br#"","version":""#);
-    body.extend_from_slice(number.format(version.epoch.get()).as_bytes());
+    body.extend_from_slice(version.epoch.get().format_into(&mut NumBuffer::new()).as_bytes());
     body.push(b'.');
-    body.extend_from_slice(number.format(version.sequence).as_bytes());
+    body.extend_from_slice(version.sequence.format_into(&mut NumBuffer::new()).as_bytes());
     body.extend_from_slice(br#""}"#);
 }
 

@@ -145,13 +145,15 @@ fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
 }
 
 #[test]
-fn a_byte_order_mark_is_accepted_and_other_encodings_are_named() {
+fn a_byte_order_mark_is_accepted_and_other_encodings_are_rejected() {
     assert!(parse("get", "\u{feff}{\"key\":\"k\"}", |_, _| ()).is_ok());
 
-    for (bytes, fragment) in [(&b"\xff\xfe{\0"[..], "UTF-16"), (b"{\0\"\0k\0", "UTF-16"), (b"\x1f\x8b\x08", "gzip")] {
+    for (bytes, fragment) in
+        [(&b"\xff\xfe{\0"[..], "not UTF-8"), (b"{\0\"\0k\0", "column 2"), (b"\x1f\x8b\x08", "not UTF-8")]
+    {
         let read = RequestFields::read("get", bytes).map(drop);
         for rejected in [read.unwrap_err(), check_json(bytes).unwrap_err()] {
-            assert!(rejected.message.contains(fragment) || bytes.starts_with(b"{"), "{rejected}");
+            assert!(rejected.message.contains(fragment), "{rejected}");
         }
     }
 }

@@ -4,7 +4,6 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use super::fields::{
     Encoding, decode_base64, parse_object, present, read_bytes, read_time, write_base64, write_bytes, write_json,
@@ -15,6 +14,7 @@ use super::reader::Record;
 use crate::cache::tags::tags_of;
 use crate::cache::{ContentType, ExportedEntry, ImportedValue, Limits, check_key};
 use crate::cli::data::input::parse_ttl;
+use crate::types::JsonText;
 
 /// Appends the entry's line. Its TTL counts from `now`.
 pub(in crate::cli::backup) fn write_entry(out: &mut Vec<u8>, entry: &ExportedEntry<'_>, now: SystemTime) {
@@ -63,13 +63,13 @@ struct EntryFields<'a> {
     key: Option<String>,
     key_base64: Option<String>,
     #[serde(default, borrow, deserialize_with = "present")]
-    value: Option<&'a RawValue>,
+    value: Option<JsonText<'a>>,
     encoding: Option<Encoding>,
     content_type: Option<String>,
     tags: Option<Vec<String>>,
     expires_at: Option<String>,
     #[serde(borrow)]
-    ttl: Option<&'a RawValue>,
+    ttl: Option<JsonText<'a>>,
 }
 
 impl EntryFields<'_> {
@@ -95,7 +95,7 @@ impl EntryFields<'_> {
 
         let is_inline_json = self.encoding.is_none() && content_type.is_json();
         let value = match is_inline_json {
-            true => raw.get().as_bytes().to_vec(),
+            true => raw.as_str().as_bytes().to_vec(),
             false => read_bytes("value", raw, self.encoding)?,
         };
 
@@ -106,7 +106,7 @@ impl EntryFields<'_> {
     }
 
     fn expires_at(&self, now: SystemTime) -> Result<Option<SystemTime>, String> {
-        match (&self.expires_at, self.ttl.map(|raw| raw.get().trim_matches('"'))) {
+        match (&self.expires_at, self.ttl.map(|raw| raw.as_str().trim_matches('"'))) {
             (Some(_), Some(_)) => Err("give either \"expires_at\" or \"ttl\", not both".to_owned()),
             (Some(time), None) => read_time("expires_at", time, now).map(Some),
             // As in `set`, zero means no TTL.

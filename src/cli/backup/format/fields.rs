@@ -6,13 +6,12 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::value::RawValue;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::cache::MAX_TTL_SECONDS;
 use crate::cli::common::output::truncated_line;
-use crate::types::describe_json_error;
+use crate::types::{JsonText, describe_json_error, parse_json};
 
 /// Allows for the clock of the machine that has written a file.
 const CLOCK_MARGIN: Duration = Duration::from_secs(3 * 24 * 3600);
@@ -30,8 +29,8 @@ pub(super) enum Encoding {
 }
 
 /// Deserialises a field in which `null` is a value.
-pub(super) fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
-    <&RawValue>::deserialize(deserializer).map(Some)
+pub(super) fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<JsonText<'de>>, D::Error> {
+    JsonText::deserialize(deserializer).map(Some)
 }
 
 /// Appends JSON. Strings and plain structs cannot fail to be written to memory.
@@ -49,8 +48,7 @@ pub(super) fn write_base64(out: &mut Vec<u8>, bytes: &[u8]) {
 /// returns false.
 pub(super) fn write_json_text(out: &mut Vec<u8>, text: &[u8]) -> bool {
     let is_one_line = memchr::memchr2(b'\n', b'\r', text).is_none();
-    let is_exact =
-        is_one_line && serde_json::from_slice::<&RawValue>(text).is_ok_and(|raw| raw.get().len() == text.len());
+    let is_exact = is_one_line && JsonText::parse(text).is_ok_and(|raw| raw.as_str().len() == text.len());
 
     match is_exact {
         true => out.extend_from_slice(text),
@@ -85,8 +83,8 @@ pub(super) fn decode_base64(field: &str, text: &str) -> Result<Vec<u8>, String> 
 }
 
 /// The bytes of a field that must be a string, of text or in `encoding`.
-pub(super) fn read_bytes(field: &str, raw: &RawValue, encoding: Option<Encoding>) -> Result<Vec<u8>, String> {
-    let text: String = serde_json::from_str(raw.get()).map_err(|_| {
+pub(super) fn read_bytes(field: &str, raw: JsonText<'_>, encoding: Option<Encoding>) -> Result<Vec<u8>, String> {
+    let text: String = serde_json::from_str(raw.as_str()).map_err(|_| {
         format!("field \"{field}\" must be a string of Unicode text, unless it is JSON without an encoding")
     })?;
 
@@ -117,7 +115,7 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, S
         return Err(format!("expected a JSON object{hint}"));
     }
 
-    serde_json::from_str(line).map_err(|error| {
+    parse_json(line.as_bytes()).map_err(|error| {
         if is_incomplete(line) {
             return "the record does not end on this line: the file is truncated, or must be converted with jq -c ."
                 .to_owned();
@@ -136,5 +134,5 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, S
 fn is_incomplete(line: &str) -> bool {
     // The parser takes the start of a number, such as `1.`, for an invalid one.
     let line = line.trim_end_matches(['.', 'e', 'E', '+', '-']);
-    serde_json::from_str::<&RawValue>(line).is_err_and(|error| error.is_eof())
+    JsonText::parse(line.as_bytes()).is_err_and(|error| error.is_eof())
 }

@@ -4,8 +4,8 @@ use std::io::{BufRead, Read};
 use std::time::SystemTime;
 
 use super::framing::{Framing, RingKind};
-use crate::cache::strip_bom;
 use crate::state::FileSummary;
+use crate::types::strip_bom;
 
 /// Enough for the largest value with every byte escaped.
 const LINE_MAX_BYTES: u64 = 8 * 1024 * 1024;
@@ -105,21 +105,12 @@ impl<I: BufRead> RecordReader<I> {
 
 /// Any line may have a byte order mark, because files can be concatenated.
 fn decode_line(bytes: &[u8]) -> Result<&str, String> {
-    let problem = match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
-            "the file is UTF-16; convert it to UTF-8"
-        }
-        [0x1f, 0x8b, ..] => "the file is compressed; pipe it through gunzip",
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => "the file is compressed; pipe it through unzstd",
-        _ if bytes.len() as u64 > LINE_MAX_BYTES => "the line is longer than 8 MiB; write one record per line",
-        _ => {
-            let text = str::from_utf8(strip_bom(bytes).trim_ascii());
-            return text.map_err(|error| match error.error_len() {
-                Some(_) => "the text is not UTF-8; convert the file, or use Base64 for bytes".to_owned(),
-                None => "the file is truncated within a character, or is not UTF-8".to_owned(),
-            });
-        }
-    };
+    if bytes.len() as u64 > LINE_MAX_BYTES {
+        return Err("the line is longer than 8 MiB; write one record per line".to_owned());
+    }
 
-    Err(problem.to_owned())
+    str::from_utf8(strip_bom(bytes).trim_ascii()).map_err(|error| match error.error_len() {
+        Some(_) => "the text is not UTF-8; decompress or convert the file, or use Base64 for bytes".to_owned(),
+        None => "the file is truncated within a character, or is not UTF-8".to_owned(),
+    })
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use super::fields::{
     Encoding, parse_object, present, read_bytes, read_time, write_bytes, write_json, write_json_text, write_time,
@@ -19,7 +18,7 @@ use crate::state::{
     DEFAULT_JOB_ATTEMPTS, DEFAULT_JOB_TIMEOUT, FileSummary, JobItem, JobSpec, KeyItem, MessageId, NAMED_TIMERS_MAX,
     OutgoingMessage, SendItem, SourcePosition, TimerUpdate, check_timer_name,
 };
-use crate::types::{RequestId, SharedSort};
+use crate::types::{JsonText, RequestId, SharedSort};
 
 const EXPECTED_FIELDS: &str = concat!(
     r#"expected "key" with "state" or "timer_at" or "timers", "key" with "message" or "send" or "job", "#,
@@ -176,7 +175,7 @@ pub(in crate::cli::backup) fn write_position(
 struct StateFields<'a> {
     key: Option<String>,
     #[serde(default, borrow, deserialize_with = "present")]
-    state: Option<&'a RawValue>,
+    state: Option<JsonText<'a>>,
     encoding: Option<Encoding>,
     timer_at: Option<String>,
     timer_id: Option<String>,
@@ -200,7 +199,7 @@ struct MessageFields<'a> {
     #[serde(default)]
     headers: Vec<(String, String)>,
     #[serde(borrow)]
-    body: &'a RawValue,
+    body: JsonText<'a>,
     encoding: Option<Encoding>,
 }
 
@@ -220,7 +219,7 @@ struct ExportedSendFields<'a> {
     id: Option<String>,
     operation: String,
     #[serde(borrow)]
-    body: &'a RawValue,
+    body: JsonText<'a>,
     encoding: Option<Encoding>,
 }
 
@@ -236,7 +235,7 @@ struct ExportedJobFields<'a> {
     #[serde(default)]
     failures: u32,
     #[serde(borrow)]
-    body: &'a RawValue,
+    body: JsonText<'a>,
     encoding: Option<Encoding>,
     #[serde(borrow)]
     result: Option<JobResultFields<'a>>,
@@ -247,7 +246,7 @@ struct ExportedJobFields<'a> {
 #[serde(deny_unknown_fields)]
 struct JobResultFields<'a> {
     #[serde(borrow)]
-    body: &'a RawValue,
+    body: JsonText<'a>,
     encoding: Option<Encoding>,
 }
 
@@ -451,8 +450,8 @@ fn read_job(fields: ExportedJobFields<'_>) -> Result<JobItem, String> {
 
 /// An export writes every body as a string. Any other JSON stands for its own text, and null for an empty body, as in a
 /// worker's response.
-fn read_body(raw: &RawValue, encoding: Option<Encoding>) -> Result<Bytes, String> {
-    match raw.get() {
+fn read_body(raw: JsonText<'_>, encoding: Option<Encoding>) -> Result<Bytes, String> {
+    match raw.as_str() {
         json if json.starts_with('"') || encoding.is_some() => read_bytes("body", raw, encoding).map(Bytes::from),
         "null" => Ok(Bytes::new()),
         json => Ok(Bytes::copy_from_slice(json.as_bytes())),
@@ -469,12 +468,12 @@ fn read_id(field: &str, text: Option<String>) -> Result<Option<RequestId>, Strin
     id.map_err(|_| format!("field \"{field}\": expected 32 hexadecimal digits"))
 }
 
-fn read_state(raw: &RawValue, encoding: Option<Encoding>) -> Result<Arc<str>, String> {
+fn read_state(raw: JsonText<'_>, encoding: Option<Encoding>) -> Result<Arc<str>, String> {
     let state: Arc<str> = match encoding {
-        None => raw.get().into(),
+        None => raw.as_str().into(),
         Some(_) => {
             let text = String::from_utf8(read_bytes("state", raw, encoding)?).ok();
-            let json = text.filter(|text| serde_json::from_str::<&RawValue>(text).is_ok());
+            let json = text.filter(|text| JsonText::parse(text.as_bytes()).is_ok());
 
             json.ok_or("field \"state\" does not decode to JSON")?.into()
         }

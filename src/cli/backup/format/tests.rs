@@ -174,7 +174,7 @@ fn a_bad_record_is_rejected_with_its_line_and_cause() {
         (br#"{"key":"k","value":1,"expires_at":"2050-02-01T10:00:00Z"}"#, "more than ten years"),
         (br#"[{"key":"k","value":1}]"#, "jq -c '.[]'"),
         (b"{", "jq -c ."),
-        (b"\xff\xfe{\0", "UTF-16"),
+        (b"\xff\xfe{\0", "not UTF-8"),
         (b"{\"key\":\"\xfc\",\"value\":1}", "not UTF-8"),
         (too_long.as_bytes(), "longer than 8 MiB"),
         (br#"{"exported_records":2}"#, "had 2 records, but the file has 1"),

@@ -51,6 +51,31 @@ async fn calls_and_messages_of_a_key_share_its_state() {
 }
 
 #[tokio::test]
+async fn json_with_the_key_that_serde_json_uses_internally_gives_a_message_key_and_becomes_the_state() {
+    const STATE: &str = r#"{"$serde_json::private::RawValue": "1"}"#;
+
+    let mut ring = ring_with_orders().await;
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} --consume ORDERS --message-key json:user.id"), SCRIPTED);
+    ring.settled().await;
+
+    // The worker responds with the field `result` of the message.
+    let user = r#"{"$serde_json::private::RawValue":"2","id":"a"}"#;
+    let message = format!(r#"{{"$serde_json::private::RawValue":"3","user":{user},"result":{{"state":{STATE}}}}}"#);
+    ring.billing.publish("orders.x", &message).await;
+    shows(ring.node("w1"), "/v1/state/a", STATE).await;
+
+    let peeked = ring.call_with("w1", "peek?key=a", &[], b"").await;
+    assert_eq!(peeked.text(), format!("[{STATE}]"));
+
+    let file = ring.folder_of("files").join("state.jsonl").display().to_string();
+    ring.billing.run(&format!("export {file}"), 0).await;
+
+    ring.spawn("t1", &format!("--platform target --partitions 2 {PATIENT}"), SCRIPTED).wait_ready(LIMIT).await;
+    ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    shows(ring.node("t1"), "/v1/state/a", STATE).await;
+}
+
+#[tokio::test]
 async fn a_stream_that_could_not_rebuild_the_state_is_rejected() {
     let ring = StatefulRing::new().await;
 

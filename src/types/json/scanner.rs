@@ -1,4 +1,4 @@
-//! Splits a JSON request into the text of its values, in one pass and without copying.
+//! Splits JSON into the text of its values, in one pass and without copying.
 //!
 //! The scanner reads the punctuation of the outer objects and arrays, and strings without escapes. `serde_json`
 //! validates every other value and describes syntax errors. A `serde` visitor does the same job at twice the cost,
@@ -7,14 +7,15 @@
 use std::ops::Range;
 
 use serde::de::{Error as _, IgnoredAny};
-use serde_json::value::RawValue;
 use serde_json::{Deserializer, Error, Result};
+
+use super::text::JsonText;
 
 /// Words of a string that are searched one by one. Vector instructions pay off only for longer strings.
 const SHORT_STRING_WORDS: usize = 16;
 
 /// A position in a JSON document. Every method skips leading whitespace, and fails on invalid JSON.
-pub(in crate::cache) struct Scanner<'a> {
+pub(crate) struct Scanner<'a> {
     body: &'a [u8],
     /// The body if all of it is UTF-8, so that its parts need no further check. Otherwise empty.
     text: &'a str,
@@ -22,13 +23,13 @@ pub(in crate::cache) struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    pub(in crate::cache) fn new(body: &'a [u8]) -> Self {
+    pub(crate) fn new(body: &'a [u8]) -> Self {
         Self { body, text: std::str::from_utf8(body).unwrap_or_default(), position: 0 }
     }
 
     /// The next byte, which is not consumed.
     #[inline(always)]
-    pub(in crate::cache) fn peek(&mut self) -> Option<u8> {
+    pub(crate) fn peek(&mut self) -> Option<u8> {
         loop {
             let byte = *self.body.get(self.position)?;
             if byte > b' ' || !matches!(byte, b' ' | b'\t' | b'\n' | b'\r') {
@@ -40,8 +41,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads an array. `element` must consume one value.
-    #[cfg(any(test, feature = "http"))]
-    pub(in crate::cache) fn array(&mut self, mut element: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
+    pub(crate) fn array(&mut self, mut element: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
         self.expect(b'[')?;
 
         let mut has_more = self.peek() != Some(b']');
@@ -55,7 +55,7 @@ impl<'a> Scanner<'a> {
 
     /// Reads an object. `field` gets each name, and must consume its value.
     #[inline(always)]
-    pub(in crate::cache) fn object(&mut self, mut field: impl FnMut(&mut Self, &str) -> Result<()>) -> Result<()> {
+    pub(crate) fn object(&mut self, mut field: impl FnMut(&mut Self, &str) -> Result<()>) -> Result<()> {
         self.expect(b'{')?;
 
         let mut has_more = self.peek() != Some(b'}');
@@ -84,7 +84,7 @@ impl<'a> Scanner<'a> {
 
     /// Reads a value and returns its JSON text.
     #[inline(always)]
-    pub(in crate::cache) fn value(&mut self) -> Result<&'a str> {
+    pub(crate) fn value(&mut self) -> Result<&'a str> {
         let range = match self.plain_string() {
             Some(range) => range,
             None => self.skip_value()?,
@@ -95,7 +95,7 @@ impl<'a> Scanner<'a> {
 
     /// Reads a value whose strings need not be UTF-8, and returns its place.
     #[inline(never)]
-    pub(in crate::cache) fn skip_value(&mut self) -> Result<Range<usize>> {
+    pub(crate) fn skip_value(&mut self) -> Result<Range<usize>> {
         self.peek();
         let start = self.position;
         let mut values = Deserializer::from_slice(&self.body[start..]).into_iter::<IgnoredAny>();
@@ -105,20 +105,30 @@ impl<'a> Scanner<'a> {
         Ok(start..self.position)
     }
 
+    /// Reads a value with `read`, and returns its JSON text.
+    #[cfg(feature = "cli")]
+    pub(crate) fn value_with(&mut self, read: impl FnOnce(&mut Self) -> Result<()>) -> Result<&'a str> {
+        self.peek();
+        let start = self.position;
+        read(self)?;
+
+        self.text_at(start..self.position)
+    }
+
     /// Checks that nothing follows.
-    pub(in crate::cache) fn end(&mut self) -> Result<()> {
+    pub(crate) fn end(&mut self) -> Result<()> {
         self.peek().map_or(Ok(()), |_| Err(self.syntax_error()))
     }
 
     #[inline(always)]
-    fn consume(&mut self, byte: u8) -> bool {
+    pub(super) fn consume(&mut self, byte: u8) -> bool {
         let is_next = self.peek() == Some(byte);
         self.position += usize::from(is_next);
         is_next
     }
 
     #[inline(always)]
-    fn expect(&mut self, byte: u8) -> Result<()> {
+    pub(super) fn expect(&mut self, byte: u8) -> Result<()> {
         if self.consume(byte) { Ok(()) } else { Err(self.syntax_error()) }
     }
 
@@ -140,7 +150,7 @@ impl<'a> Scanner<'a> {
 
     /// If the next value is a string without escapes, reads it and returns its place, including the quotes.
     #[inline(always)]
-    fn plain_string(&mut self) -> Option<Range<usize>> {
+    pub(super) fn plain_string(&mut self) -> Option<Range<usize>> {
         self.peek().filter(|byte| *byte == b'"')?;
         let start = self.position;
         let last = start + 1 + plain_len(&self.body[start + 1..]);
@@ -151,7 +161,7 @@ impl<'a> Scanner<'a> {
     }
 
     #[inline(always)]
-    fn text_at(&self, range: Range<usize>) -> Result<&'a str> {
+    pub(super) fn text_at(&self, range: Range<usize>) -> Result<&'a str> {
         match self.text.get(range.clone()) {
             Some(text) => Ok(text),
             None => std::str::from_utf8(&self.body[range]).map_err(|_| self.syntax_error()),
@@ -159,15 +169,34 @@ impl<'a> Scanner<'a> {
     }
 
     #[cold]
-    fn syntax_error(&self) -> Error {
-        let error = serde_json::from_slice::<&RawValue>(self.body).err();
+    pub(super) fn syntax_error(&self) -> Error {
+        let error = JsonText::parse(self.body).err();
         error.unwrap_or_else(|| Error::custom(format_args!("unexpected value at byte {}", self.position + 1)))
+    }
+
+    /// Gives an error about the last value its place in the whole body. A syntax error anywhere takes precedence.
+    #[cold]
+    pub(super) fn locate(&self, error: &Error) -> Error {
+        if let Err(syntax_error) = JsonText::parse(self.body) {
+            return syntax_error;
+        }
+
+        let read = &self.body[..self.position];
+        let line = 1 + memchr::memchr_iter(b'\n', read).count();
+        let column = read.iter().rev().take_while(|byte| **byte != b'\n').count();
+
+        let message = error.to_string();
+        let place_in_value = format!(" at line {} column {}", error.line(), error.column());
+        let reason = message.trim_suffix(place_in_value.as_str());
+
+        // serde_json takes the place from the end of the message.
+        Error::custom(format_args!("{reason} at line {line} column {column}"))
     }
 }
 
 /// Whether the text between the quotes of a valid JSON string has an escape.
 #[inline(always)]
-pub(super) fn has_escape(text: &str) -> bool {
+pub(crate) fn has_escape(text: &str) -> bool {
     let Some(last_word) = text.as_bytes().last_chunk() else { return text.bytes().any(|byte| byte == b'\\') };
 
     // The last word may overlap the others.
@@ -233,30 +262,32 @@ fn bytewise_plain_len(bytes: &[u8]) -> usize {
 mod tests {
     use std::collections::BTreeMap;
 
+    use serde_json::Value;
+
     use super::*;
 
-    type Objects<'a> = Vec<BTreeMap<String, &'a str>>;
+    type Objects = Vec<BTreeMap<String, Value>>;
 
-    fn scan(body: &[u8]) -> Result<Objects<'_>> {
+    fn scan(body: &[u8]) -> Result<Objects> {
         let mut scanner = Scanner::new(body);
         let mut objects = Vec::new();
         scanner.array(|scanner| {
             let mut fields = BTreeMap::new();
-            scanner.object(|scanner, name| scanner.value().map(|value| _ = fields.insert(name.to_owned(), value)))?;
+            scanner.object(|scanner, name| {
+                let text = scanner.value()?;
+                assert_eq!(text, text.trim());
+
+                // A number may be valid JSON, and too large for a `Value`.
+                JsonText::parse(text.as_bytes()).unwrap();
+                fields.insert(name.to_owned(), serde_json::from_str(text)?);
+                Ok(())
+            })?;
             objects.push(fields);
 
             Ok(())
         })?;
 
         scanner.end().map(|()| objects)
-    }
-
-    fn deserialize(body: &[u8]) -> Result<Objects<'_>> {
-        let objects: Vec<BTreeMap<String, &RawValue>> = serde_json::from_slice(body)?;
-        Ok(objects
-            .into_iter()
-            .map(|fields| fields.into_iter().map(|(name, raw)| (name, raw.get())).collect())
-            .collect())
     }
 
     #[test]
@@ -271,7 +302,7 @@ mod tests {
             let inserted = b",:\"\\{}[] 0".iter().map(|byte| [before, &[*byte], after].concat());
 
             for changed in replaced.chain(inserted).chain([before.to_vec(), [before, &after[1..]].concat()]) {
-                assert_eq!(scan(&changed).ok(), deserialize(&changed).ok(), "{}", changed.escape_ascii());
+                assert_eq!(scan(&changed).ok(), serde_json::from_slice(&changed).ok(), "{}", changed.escape_ascii());
             }
         }
     }

@@ -10,7 +10,7 @@ use super::ServiceError;
 const CALLER_HEADERS_MAX_BYTES: usize = 16 * 1024;
 
 /// HTTP programs also send Latin-1, and replacement characters would make different values look the same.
-pub(crate) fn header_text(value: &[u8]) -> String {
+fn header_text(value: &[u8]) -> String {
     let latin1 = |_| value.iter().copied().map(char::from).collect();
 
     str::from_utf8(value).map_or_else(latin1, str::to_owned)

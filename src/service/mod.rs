@@ -29,8 +29,6 @@ pub(crate) use builtin::{
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
-#[cfg(feature = "cli")]
-pub(crate) use headers::header_text;
 pub(crate) use headers::{CallerHeaders, ResponseHead};
 pub use journal_buffer::JournalBuffer;
 pub(crate) use memory_hooks::{AppliedRefill, MemoryHooks, MemoryUsage, Refill, RefillPosition, RefillStep, Shortage};

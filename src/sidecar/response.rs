@@ -30,7 +30,9 @@ impl CallResponse {
         let (parts, body) = response.into_parts();
         let mut passed = Self::new(&passthrough.response_label(&parts.headers), body);
 
-        passthrough.add_to(&mut passed.head, parts.status, &parts.headers);
+        passthrough
+            .add_to(&mut passed.head, parts.status, &parts.headers)
+            .map_err(|reason| outcome_unknown(&reason))?;
         Ok(passed)
     }
 

@@ -8,7 +8,7 @@ use hyper::{HeaderMap, StatusCode};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::body_label::BodyLabel;
-use crate::service::{CallerHeaders, ResponseHead, SETTINGS_LABEL, header_text};
+use crate::service::{CallerHeaders, ResponseHead, SETTINGS_LABEL};
 
 /// Tells a status that is the worker's from one that is the ring's.
 const STATUS_HEADER: &str = "Ring-Status";
@@ -61,16 +61,29 @@ impl Passthrough {
     }
 
     /// Adds the parts of the worker's response that callers get.
-    pub(super) fn add_to(&self, head: &mut ResponseHead, status: StatusCode, headers: &HeaderMap) {
+    ///
+    /// # Errors
+    /// The reason that a header cannot be passed on.
+    pub(super) fn add_to(
+        &self,
+        head: &mut ResponseHead,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Result<(), String> {
         if self.status {
             head.status = status.as_u16();
             head.headers.push((STATUS_HEADER.to_owned(), status.as_str().to_owned()));
         }
 
         for name in &self.headers {
-            let values = headers.get_all(name).into_iter().map(|value| header_text(value.as_bytes()));
-            head.headers.extend(values.map(|value| (name.clone(), value)));
+            for value in headers.get_all(name) {
+                let text = str::from_utf8(value.as_bytes())
+                    .map_err(|_| format!("the worker's header {name} is not UTF-8: percent-encode its value"))?;
+                head.headers.push((name.clone(), text.to_owned()));
+            }
         }
+
+        Ok(())
     }
 
     pub(super) fn request_label(&self, declared: BodyLabel) -> BodyLabel {
@@ -79,5 +92,35 @@ impl Passthrough {
 
     pub(super) fn response_label(&self, headers: &HeaderMap) -> BodyLabel {
         if self.content_types { BodyLabel::of_http(headers) } else { BodyLabel::default() }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use hyper::header::{HeaderValue, LOCATION};
+
+    use super::*;
+
+    fn passing_location() -> Passthrough {
+        let names = vec!["Location".to_owned()];
+
+        Passthrough { status: false, headers: names.clone(), caller_headers: names, content_types: true }
+    }
+
+    fn location(value: &[u8]) -> HeaderMap {
+        HeaderMap::from_iter([(LOCATION, HeaderValue::from_bytes(value).unwrap())])
+    }
+
+    #[test]
+    fn a_header_of_the_worker_is_passed_on_only_if_it_is_utf_8() {
+        let pass = |value: &[u8]| {
+            let mut head = ResponseHead { status: 200, headers: Vec::new() };
+
+            passing_location().add_to(&mut head, StatusCode::OK, &location(value)).map(|()| head.headers)
+        };
+
+        assert_eq!(pass("/José".as_bytes()), Ok(vec![("Location".to_owned(), "/José".to_owned())]));
+        assert!(pass(b"/Jos\xe9").is_err_and(|reason| reason.contains("Location is not UTF-8")));
     }
 }

@@ -84,7 +84,7 @@ impl TurnExchange {
         output: TurnOutput,
         passthrough: &Passthrough,
     ) -> Result<TurnOutput, ServiceError> {
-        let head = self.head(vec![("Content-Type".to_owned(), "application/json".to_owned())], passthrough);
+        let head = self.head(vec![("Content-Type".to_owned(), "application/json".to_owned())], passthrough)?;
         let reply = FullReply { head, rejection: None, body: output.reply }.encode()?;
 
         Ok(TurnOutput { reply, ..output })
@@ -98,16 +98,19 @@ impl TurnExchange {
         let body = self.response.body().clone();
         let label = BodyLabel::of_http(self.response.headers());
         let headers = label.headers(&body).map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let reply = FullReply { head: self.head(headers, passthrough), rejection: Some(rejection), body }.encode()?;
+        let reply = FullReply { head: self.head(headers, passthrough)?, rejection: Some(rejection), body }.encode()?;
 
         Ok(TurnOutput { reply, effects: TurnEffects::default() })
     }
 
-    fn head(&self, headers: Vec<(String, String)>, passthrough: &Passthrough) -> ResponseHead {
+    fn head(&self, headers: Vec<(String, String)>, passthrough: &Passthrough) -> Result<ResponseHead, ServiceError> {
         let mut head = ResponseHead { status: StatusCode::OK.as_u16(), headers };
 
-        passthrough.add_to(&mut head, self.response.status(), self.response.headers());
-        head
+        passthrough
+            .add_to(&mut head, self.response.status(), self.response.headers())
+            .map_err(|reason| ServiceError::internal(format!("nothing was changed: {reason}")))?;
+
+        Ok(head)
     }
 
     /// The handler's decision to reject the turn. `Err` if the response is a failure instead.

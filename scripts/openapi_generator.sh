@@ -19,7 +19,12 @@ maven() {
     MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}" limited mvn --batch-mode --quiet "$@"
 }
 generate() {
-    java -XX:TieredStopAtLevel=1 -jar openapi-generator-cli.jar generate -i "$document" -g "$1" -o "$1"
+    java -XX:TieredStopAtLevel=1 -jar openapi-generator-cli.jar generate -i "$document" -g "$1" -o "$@"
+}
+
+# Selects the release of Spring, and thereby its libraries. For Spring Boot 4, 7.25.0 writes an invalid pom.xml.
+spring_options() {
+    if [ "$1" = 7.25.0 ]; then echo useSpringBoot4=false; else echo useSpringBoot4=true; fi
 }
 
 install_java() {
@@ -31,7 +36,7 @@ install_java() {
 download() {
     maven "$DEPENDENCY_PLUGIN:copy" -Dartifact="org.openapitools:openapi-generator-cli:$1" \
         -Dmdep.stripVersion -DoutputDirectory="$PWD" &&
-        generate spring &&
+        generate spring -p "$(spring_options "$1")" &&
         maven --file spring "$DEPENDENCY_PLUGIN:copy-dependencies" \
             -DincludeScope=runtime -DoutputDirectory="$PWD/spring/lib" &&
         generate go-server &&
@@ -42,10 +47,11 @@ download() {
 install_versions() {
     local version
     for version in "${VERSIONS[@]}"; do
-        [ ! -d "$tools/$version" ] || continue
+        [ "$(cat "$tools/$version/options" 2>/dev/null)" != "$(spring_options "$version")" ] || continue
 
-        rm -rf "$tools/partial"
+        rm -rf "$tools/partial" "${tools:?}/$version"
         mkdir "$tools/partial" && (cd "$tools/partial" && download "$version") || return
+        spring_options "$version" >"$tools/partial/options"
         mv "$tools/partial" "$tools/$version" || return
     done
 }

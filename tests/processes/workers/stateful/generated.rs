@@ -14,35 +14,40 @@ use crate::common::skip::skip;
 use crate::workers::fixture::LIMIT;
 
 /// `scripts/openapi_generator.sh` installs both versions.
-const CURRENT_VERSION: &str = "7.27.0";
+const CURRENT_VERSION: Version = Version { number: "7.27.0", has_spring_boot_4: true };
 /// Its Spring models reject null in a required field that they inherit, even if the field's type allows null.
-const STRICT_VERSION: &str = "7.25.0";
+const STRICT_VERSION: Version = Version { number: "7.25.0", has_spring_boot_4: false };
 
 const APPS: &str = "tests/processes/workers/apps";
 /// Halves the processor time of a short-lived JVM.
 const QUICK_JVM: &str = "-XX:TieredStopAtLevel=1";
-/// As in the generated `pom.xml`. Its release of Spring cannot read classes that are compiled for Java 25.
-const JAVA_RELEASE: &str = "17";
 
 const SHORT_WAIT: &str = "--wait 10s";
 const LONG_WAIT: &str = "--wait 85s";
 /// Longer than `SHORT_WAIT`, however fast the machine is.
 const SLOW_START: &str = "--start-delay-seconds=11";
 
+struct Version {
+    number: &'static str,
+    /// Whether it generates a valid project for Spring Boot 4.
+    has_spring_boot_4: bool,
+}
+
 /// One version of OpenAPI Generator, with the libraries that its output needs.
 struct Generator {
+    version: Version,
     installation: PathBuf,
 }
 
 impl Generator {
     /// Skips the test if the version is not installed.
-    fn find(version: &str) -> Self {
-        let installation = root().join("target/tools/openapi-generator").join(version);
+    fn find(version: Version) -> Self {
+        let installation = root().join("target/tools/openapi-generator").join(version.number);
         if !installation.is_dir() {
             skip("OpenAPI Generator");
         }
 
-        Self { installation }
+        Self { version, installation }
     }
 
     /// Runs the guide's command for this kind of server in `folder`, and returns the project's path.
@@ -50,6 +55,9 @@ impl Generator {
         let guide = std::fs::read_to_string(root().join("docs/guides/generated-types.md")).unwrap();
         let mut commands = guide.split('`').filter_map(|code| code.strip_prefix("openapi-generator-cli "));
         let arguments = commands.find(|command| command.contains(&format!("-g {kind} "))).unwrap();
+
+        let spring_option = format!("useSpringBoot4={}", self.version.has_spring_boot_4);
+        let arguments = arguments.replace("useSpringBoot4=true", &spring_option);
 
         let document = root().join("docs/reference/stateful-worker.yaml");
         std::fs::copy(document, folder.join("stateful-worker.yaml")).unwrap();
@@ -67,10 +75,13 @@ impl Generator {
         let libraries = self.installation.join("spring/lib/*");
         let class_path = format!("{0}/classes:{0}/src/main/resources:{1}", project.display(), libraries.display());
 
+        // Spring Boot 3.3 cannot read classes that are compiled for Java 25.
+        let java_release = if self.version.has_spring_boot_4 { "25" } else { "17" };
+
         let javac = || {
             let mut javac = Command::new("javac");
             javac.arg(format!("-J{QUICK_JVM}")).current_dir(&project);
-            javac.args(["--release", JAVA_RELEASE, "-parameters", "-proc:none", "-d", "classes", "-cp", &class_path]);
+            javac.args(["--release", java_release, "-parameters", "-proc:none", "-d", "classes", "-cp", &class_path]);
             javac
         };
 

@@ -151,7 +151,7 @@ async fn latency(shape: &str, cache: &CacheClient, bare: &async_nats::Client, ke
     let headers: async_nats::HeaderMap =
         [("Ring-Epoch", "17"), ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01")]
             .into_iter()
-            .map(|(name, value)| (async_nats::HeaderName::from_static(name), async_nats::HeaderValue::from(value)))
+            .map(|(name, value)| (async_nats::HeaderName::from_static(name), value.parse().unwrap()))
             .collect();
 
     let mut routed = Vec::new();

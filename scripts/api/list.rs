@@ -5,11 +5,7 @@ use std::error::Error;
 use std::process::ExitCode;
 
 use public_api::PublicItem;
-use rustdoc_types::{Crate, Id, Impl, ItemEnum, StructKind};
-
-/// The format of Rust 1.100. public-api is written for format 59, which differs only in the stability attributes of the
-/// standard library.
-const FORMAT_VERSION: u32 = 61;
+use rustdoc_types::{Crate, FORMAT_VERSION, Id, Impl, ItemEnum, StructKind};
 
 fn main() -> ExitCode {
     let Err(error) = print_api() else { return ExitCode::SUCCESS };

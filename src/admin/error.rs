@@ -92,7 +92,7 @@ pub enum AdminError {
     /// No other node can take some of the node's partitions. If `stranded` is empty, no other node can take its
     /// replicas, and too few would remain for the ring's consistency level.
     #[error(
-        "drain not started: {}; first start another node that has enough memory and no older release, or use \
+        "drain not started: {}; first start another node that has enough memory, or use \
          'drain --force'",
         drain_risk(node, *owned, stranded.len())
     )]

@@ -91,7 +91,7 @@ mod tests {
             zone: None,
             weight: 1,
             http: None,
-            version: "0.1.0".to_owned(),
+            facts: crate::coord::MemberFacts::default(),
             excluded: Vec::new(),
             replicates: true,
             return_ms: 0,

@@ -426,19 +426,18 @@ impl Admin {
         let (view, observation) = self.bucket.observe(observe).await?;
 
         let live = view.live_members().into_iter().map(|member| member.id.node);
-        let with_facts = live.filter_map(|node| Some((node.clone(), MemberFacts::of(view.members.get(&node)?))));
+        let with_facts = live.filter_map(|node| Some((node.clone(), view.members.get(&node)?.facts.clone())));
         let details =
             RingDetails { below_consistency: overview::below_consistency(&view), members: with_facts.collect() };
 
         Ok((overview::overview(&self.bucket.ring, &view, &observation), details))
     }
 
-    /// The labels that the services of all members announce.
-    pub(crate) async fn service_labels(&self) -> Result<Vec<String>, AdminError> {
+    /// The databases that any member announces.
+    pub(crate) async fn stores(&self) -> Result<Vec<crate::types::StoreFacts>, AdminError> {
         let view = self.bucket.read().await?;
-        let facts = view.members.values().map(MemberFacts::of);
 
-        Ok(facts.flat_map(|facts| facts.service_labels).collect())
+        Ok(view.members.values().flat_map(|member| &member.facts.service.stores).cloned().collect())
     }
 
     /// The ring's unique ID, which identifies it to the databases that it writes to.

@@ -1,7 +1,7 @@
 //! Queries each live node for state that is not in the bucket: replica syncs in flight, suspension, and partitions that
 //! wait for a lost replica.
 //!
-//! A node that does not respond in time (frozen, isolated or running an older version) is only listed as silent.
+//! A node that does not respond in time (frozen or isolated) is only listed as silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -164,12 +164,12 @@ async fn query_detail(
     }
 }
 
-/// Whether all live nodes confirm that they handle no stream messages. A release before 0.8 cannot tell, and is ignored.
+/// Whether all live nodes confirm that they handle no stream messages.
 #[cfg(feature = "cli")]
 pub(super) async fn confirm_pause(bus: &dyn Bus, bucket: &RingBucket, view: &BucketView) -> bool {
     let query = |member: PlanMember| async move {
         let response = query_detail(bus, bucket, &member.id, crate::rpc::status::PAUSE_QUERY).await;
-        response.is_ok_and(|message| serde_json::from_slice(&message.payload).unwrap_or(true))
+        response.is_ok_and(|message| serde_json::from_slice(&message.payload).unwrap_or(false))
     };
 
     let queries = Vec::from_iter(view.live_members().into_iter().map(query));

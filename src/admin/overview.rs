@@ -213,7 +213,7 @@ fn node_overview(
         copies: view.claims.values().filter(|claim| claim.replicas.contains(&id)).count(),
         zone: member.and_then(|member| member.zone.clone()),
         weight: member.map(|member| member.weight),
-        version: member.map(|member| member.release().to_owned()),
+        version: member.map(|member| member.facts.release.clone()),
         http: member.and_then(|member| member.http.clone()),
         start: lease.incarnation.start,
         incarnation: lease.incarnation.token(),

@@ -8,11 +8,11 @@ use uuid::Uuid;
 
 use super::bucket_view::BucketView;
 use super::error::AdminError;
-use super::overview::{effective_replicas, live_replicas, replicas_needed};
+use super::overview::replicas_needed;
 use super::types::{NodeShare, NodeState, PartitionMove, Preview};
-use crate::coord::{LeaseState, MemberFacts, PlanMember, PlanReservation, Revision};
+use crate::coord::{LeaseState, PlanMember, PlanReservation, Revision};
 use crate::ring::plan::{PlanConstraints, plan_rows};
-use crate::types::{Incarnation, JOBS, NodeId, NodeName, PartitionId, SENDS};
+use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
 /// Plans each partition's replicas on `members`, owner first.
 pub(super) fn planned_rows(view: &BucketView, members: &[PlanMember]) -> Result<Vec<Vec<NodeName>>, AdminError> {
@@ -86,27 +86,7 @@ pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<Partitio
     let depends_on_node =
         |partition: &PartitionId| view.owner(*partition) == Some(id) || !stranded_anyway.contains(partition);
 
-    let stranded = Vec::from_iter(plan_without_node.stranded.into_iter().filter(depends_on_node));
-    Ok(if stranded.is_empty() { stranded_by_rollback(view, id) } else { stranded })
-}
-
-/// If all other nodes run a release without sends or jobs, only a replica shows that they can read a partition.
-fn stranded_by_rollback(view: &BucketView, id: &NodeId) -> Vec<PartitionId> {
-    let has_label = |node: &NodeName, wanted: &str| {
-        let facts = view.members.get(node).map(|member| MemberFacts::decode(&member.version)).unwrap_or_default();
-        facts.service_labels.iter().any(|label| label == wanted)
-    };
-
-    let needed_labels = Vec::from_iter([SENDS, JOBS].into_iter().filter(|label| has_label(&id.node, label)));
-    let can_read_all = |node: &NodeName| needed_labels.iter().all(|label| has_label(node, label));
-
-    let has_successor =
-        other_members(view, &id.node).iter().any(|other| !other.draining && can_read_all(&other.id.node));
-    if needed_labels.is_empty() || has_successor || effective_replicas(view, &view.effective_config()) == 1 {
-        return Vec::new();
-    }
-
-    view.partitions().ids().filter(|partition| live_replicas(view, *partition) == [id]).collect()
+    Ok(plan_without_node.stranded.into_iter().filter(depends_on_node).collect())
 }
 
 /// The plan's rows once `node` has stopped. If it `is_expected_back`, its replica assignments may stay reserved.

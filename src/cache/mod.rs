@@ -53,8 +53,6 @@ pub use model::replies::{
     NewEntry, SetReply,
 };
 pub use model::tags::{MAX_TAG_BYTES, MAX_TAGS};
-#[doc(hidden)]
-pub use protocol::plain;
 pub use service::cache_service::{CacheConfig, CacheService, OPERATIONS};
 pub use service::repair::RepairStats;
 pub use storage::snapshot::SnapshotError;
@@ -69,7 +67,7 @@ pub(crate) use self::{
     client::backup::{CacheBackupClient, ExportPage, ImportWrite, ImportedEntry, ImportedValue},
     client::load::replace_loaded,
     protocol::backup::{Census, ExportedEntry, Tenure},
-    protocol::store_labels::DatabaseKeys,
+    protocol::database_keys::DatabaseKeys,
     service::export::export_entries,
 };
 #[cfg(feature = "http")]
@@ -84,5 +82,5 @@ pub(crate) use self::{
     model::limits::named_ttl_from_text,
     model::{content_type, merge, number, tags},
     protocol::evictions::EvictionSummary,
-    protocol::{command, fields, json, misnamed_fields, misspellings, table},
+    protocol::{command, fields, json, misnamed_fields, misspellings, plain, table},
 };

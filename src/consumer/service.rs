@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::tasks::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
-    BoxError, Chunks, Grant, JournalBuffer, Memory, Preparation, Release, Request, Service, ServiceError,
+    BoxError, BuiltinHooks, Chunks, Grant, JournalBuffer, Memory, Preparation, Release, Request, Service, ServiceError,
 };
 use crate::types::PartitionId;
 
@@ -114,16 +114,10 @@ impl Service for ConsumerService {
         self.inner.keyed_payload(operation, key, payload, headers)
     }
 
-    fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String> {
-        self.inner.plain_operation(request, headers)
-    }
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        let BuiltinHooks { membership, plain_headers, .. } = self.inner.builtin_hooks();
 
-    fn take_plain_headers(&self, response: &mut Bytes) -> Vec<(String, String)> {
-        self.inner.take_plain_headers(response)
-    }
-
-    fn labels(&self) -> Vec<String> {
-        self.inner.labels()
+        BuiltinHooks { membership, plain_headers, ..BuiltinHooks::default() }
     }
 
     fn memory(&self) -> Option<Memory> {

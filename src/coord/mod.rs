@@ -12,7 +12,6 @@ mod drains;
 mod generation_start;
 pub mod mem;
 mod member_facts;
-mod member_memory;
 pub mod nats;
 mod record_watcher;
 mod records;
@@ -20,12 +19,13 @@ mod revoke;
 mod ring_config;
 mod service_kind;
 mod store;
+mod stored_facts;
 
 pub(crate) use claim_extension::{ClaimExtension, ExtendedUpdate};
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
 pub(crate) use generation_start::GenerationStart;
-pub(crate) use member_facts::MemberFacts;
-pub(crate) use member_memory::MemberMemory;
+pub use member_facts::MemberFacts;
+pub(crate) use member_facts::{MemberMemory, OLDEST_PEER_RELEASE};
 pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
 pub(crate) use record_watcher::{WatchEvent, read_entry, read_leases, read_meta_value, read_records};
 pub use records::{

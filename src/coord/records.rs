@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
+use super::member_facts::MemberFacts;
 use super::ring_config::RingConfig;
 use super::store::Revision;
 use crate::types::{Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, PartitionCount, PartitionId};
@@ -164,8 +165,9 @@ pub struct Member {
     pub weight: u32,
     /// Its HTTP address, if any.
     pub http: Option<String>,
-    /// The program's version. Any build metadata, after a `+`, lists the member's capabilities.
-    pub version: String,
+    /// Its release, and the other facts that it announces.
+    #[serde(flatten, with = "super::stored_facts")]
+    pub facts: MemberFacts,
     /// Partitions that this node failed to start. They are not assigned to it until it removes them from the list.
     pub excluded: Vec<PartitionId>,
     /// Whether it holds replicas of partitions that it does not own. Versions without replication omit this.

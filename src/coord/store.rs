@@ -107,6 +107,8 @@ pub enum WatchScope {
     Ring,
     /// The keys needed for routing: `meta`, `own.*`.
     Routes,
+    /// All member records.
+    Members,
     /// All leases.
     AllLeases,
     /// The leases of these nodes. Not empty.
@@ -122,6 +124,7 @@ impl WatchScope {
                 matches!(key, "meta" | "config" | "plan") || key.starts_with("member.") || key.starts_with("own.")
             }
             Self::Routes => key == "meta" || key.starts_with("own."),
+            Self::Members => key.starts_with("member."),
             Self::AllLeases => lease.is_some(),
             Self::Leases(nodes) => lease.is_some_and(|name| nodes.iter().any(|node| node.as_str() == name)),
         }

@@ -26,8 +26,6 @@ pub(crate) struct DurabilityEvidence<'a> {
     pub(crate) ring: &'a RingName,
     /// The live ones.
     pub(crate) nodes: BTreeMap<&'a NodeName, Storage>,
-    /// Those among them that lack `Capability::DiskRecovery`.
-    pub(crate) older_nodes: Vec<&'a NodeName>,
     pub(crate) settings: ReplicationSettings,
     /// The in-sync replicas of the partition that has the fewest. One that is not served has none.
     pub(crate) fewest_replicas: usize,
@@ -68,11 +66,6 @@ impl DurabilityEvidence<'_> {
             (_, true, true) => "state survives the loss of a node and a restart of all nodes",
         };
 
-        let summary = match listed(self.older_nodes.iter().copied()) {
-            Some(names) => format!("{summary}; one bad disk can lose turns (older release on {names})"),
-            None => summary.to_owned(),
-        };
-
         match self.nodes_with(Storage::Log) {
             Some(names) => format!("{summary}; a power failure can lose the last second (no --sync on {names})"),
             None => format!("{summary}; a power failure is no worse than a restart"),
@@ -97,10 +90,6 @@ impl DurabilityEvidence<'_> {
 
         if let Some(names) = self.nodes_with_failing_log() {
             missing.push(format!("repair the data directory of {names}, as the alert keep-failing says"));
-        }
-
-        if let Some(names) = listed(self.older_nodes.iter().copied()) {
-            missing.push(format!("upgrade {names}"));
         }
 
         if self.settings.consistency == Consistency::Eventual {
@@ -160,7 +149,6 @@ mod tests {
         let mut evidence = DurabilityEvidence {
             ring: &ring,
             nodes: names.iter().map(|name| (name, Storage::SyncedLog)).collect(),
-            older_nodes: Vec::new(),
             settings: ReplicationSettings {
                 consistency: Consistency::Quorum,
                 on_loss: OnLoss::Wait,
@@ -196,14 +184,6 @@ mod tests {
         assert!(with(Storage::Memory).contains("not a restart of all nodes. For production: give b --data-dir"));
         assert!(with(Storage::Log).ends_with("can lose the last second (no --sync on b)"));
         assert!(with(Storage::SyncedLog).ends_with("a power failure is no worse than a restart"));
-    }
-
-    #[test]
-    fn a_node_of_an_older_release_is_named() {
-        let text = describe(|ring, b, _| ring.older_nodes = vec![b]);
-
-        assert!(text.contains("one bad disk can lose turns (older release on b)"), "{text}");
-        assert!(text.ends_with("For production: upgrade b"), "{text}");
     }
 
     #[test]

@@ -276,7 +276,7 @@ pub(crate) enum Action {
     Finish(IncarnationOutcome),
 }
 
-/// The conditions for finishing a takeover, in a ring whose members all have `Capability::DiskRecovery`.
+/// The conditions for finishing a takeover, in a stateful ring.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct RecoveryTerms {
     /// The survivors that have every acknowledged write, whatever the state of their disks.

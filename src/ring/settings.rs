@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use crate::coord::MemberFacts;
 use crate::types::{Generation, Incarnation, NodeId, NodeName, PartitionCount};
 
 /// This node's identity in the ring.
@@ -24,8 +25,8 @@ pub struct Identity {
     pub weight: u32,
     /// The node's HTTP address, if it has one.
     pub http: Option<String>,
-    /// The program's version.
-    pub version: String,
+    /// The facts that the node announces.
+    pub facts: MemberFacts,
     /// Whether the node's service keeps replicas of partitions that it does not own.
     pub replicates: bool,
     /// This process's last view of the ring, if it was a member before.

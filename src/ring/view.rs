@@ -11,9 +11,7 @@ use crate::coord::{
     RingConfig, Update,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{
-    Capability, CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version,
-};
+use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version};
 
 /// A record and the revision it was seen at.
 #[derive(Debug, Clone, PartialEq, Hash)]
@@ -41,8 +39,6 @@ pub(crate) struct View {
     config_seen: Option<Revisioned<Option<String>>>,
     /// By name.
     pub(crate) members: BTreeMap<NodeName, Revisioned<Member>>,
-    /// The facts in each record of `members`.
-    facts: BTreeMap<NodeName, MemberFacts>,
     /// By name; only those in the scope of the lease watch.
     pub(crate) leases: BTreeMap<NodeName, Revisioned<Lease>>,
     /// By partition.
@@ -118,11 +114,9 @@ impl View {
                 newer
             }
             (Key::Member(node), Record::Member(record)) => {
-                let facts = MemberFacts::of(&record);
-                let newer = insert_if_newer(&mut self.members, node.clone(), Revisioned { revision, record });
+                let newer = insert_if_newer(&mut self.members, node, Revisioned { revision, record });
 
                 if newer {
-                    self.facts.insert(node, facts);
                     self.membership_version += 1;
                 }
 
@@ -317,24 +311,17 @@ impl View {
 
     pub(crate) fn remove_member(&mut self, node: &NodeName) {
         self.members.remove(node);
-        self.facts.remove(node);
         self.membership_version += 1;
     }
 
     /// The facts that the node has last announced, in any incarnation.
     pub(crate) fn facts_of(&self, node: &NodeName) -> Option<&MemberFacts> {
-        self.facts.get(node)
+        self.members.get(node).map(|seen| &seen.record.facts)
     }
 
-    /// Whether the node has announced `Capability::DiskRecovery`.
+    /// Whether the node has announced `MemberFacts::recovers_disks`.
     pub(crate) fn has_disk_recovery(&self, node: &NodeName) -> bool {
-        self.facts_of(node).is_some_and(|facts| facts.has(Capability::DiskRecovery))
-    }
-
-    /// Each member's name, record and facts.
-    pub(crate) fn members_with_facts(&self) -> impl Iterator<Item = (&NodeName, &Revisioned<Member>, &MemberFacts)> {
-        // The two maps have the same keys.
-        self.members.iter().zip(self.facts.values()).map(|((node, seen), facts)| (node, seen, facts))
+        self.facts_of(node).is_some_and(|facts| facts.recovers_disks)
     }
 
     /// The memory that the node has last announced, in any incarnation.

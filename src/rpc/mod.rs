@@ -52,7 +52,7 @@ pub(crate) use wire::{
 };
 pub use wire::{Bus, BusError};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use wire::{DEADLINE_PASSED, PARTLY_APPLIED, RETRY_AGE_HEADER, Rejection, UNKNOWN_COMMAND};
+pub(crate) use wire::{DEADLINE_PASSED, PARTLY_APPLIED, RETRY_AGE_HEADER, Rejection};
 #[doc(hidden)]
 pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 #[doc(hidden)]

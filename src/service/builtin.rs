@@ -9,14 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::{ExecutedNow, Grant, MemoryHooks, MemoryUsage, Request, ServiceError, UpcomingKey};
-use crate::types::{NodeName, PartitionId, Version};
+use super::{ExecutedNow, Grant, MemoryHooks, MemoryUsage, Request, UpcomingKey};
+use crate::types::{NodeName, PartitionId, ServiceFacts, Version};
 
-/// The start of a label that stands for settings on which all nodes should agree. A difference raises an alert.
-pub(crate) const SETTINGS_LABEL: &str = "settings-";
-
-/// The private hooks of a service. Other crates can only pass it on.
-#[doc(hidden)]
+/// The private hooks of one of this crate's services. Other crates can only pass them on.
 #[derive(Default, Clone, Copy)]
 pub struct BuiltinHooks<'a> {
     pub(crate) fast_path: Option<&'a dyn FastPathHooks>,
@@ -28,10 +24,40 @@ pub struct BuiltinHooks<'a> {
     pub(crate) memory: Option<&'a dyn MemoryHooks>,
     pub(crate) stored_state: Option<&'a dyn StoredStateHooks>,
     pub(crate) jobs: Option<&'a dyn JobHooks>,
+    /// Names a kind of service that must not share its ring with any other kind.
+    pub(crate) exclusive_kind: Option<&'static str>,
     /// Sizes the replication logs of a service that never evicts, and so does not implement `Service::memory`.
     pub(crate) memory_bytes: Option<u64>,
     /// Whether a node whose write-ahead log fails gives up its partitions, and leaves the in-sync sets.
     pub(crate) needs_working_log: bool,
+}
+
+/// For test services outside this crate.
+#[cfg(feature = "guard-switches")]
+impl<'a> BuiltinHooks<'a> {
+    /// Replaces the hooks on the path of a request.
+    #[must_use]
+    pub fn with_fast_path(self, hooks: &'a dyn FastPathHooks) -> Self {
+        Self { fast_path: Some(hooks), ..self }
+    }
+
+    /// Replaces the hooks for membership.
+    #[must_use]
+    pub fn with_membership(self, hooks: &'a dyn MembershipHooks) -> Self {
+        Self { membership: Some(hooks), ..self }
+    }
+
+    /// Replaces the kind of service.
+    #[must_use]
+    pub fn with_exclusive_kind(self, kind: Option<&'static str>) -> Self {
+        Self { exclusive_kind: kind, ..self }
+    }
+}
+
+impl BuiltinHooks<'_> {
+    pub(crate) fn facts(&self) -> ServiceFacts {
+        self.membership.map(MembershipHooks::facts).unwrap_or_default()
+    }
 }
 
 impl fmt::Debug for BuiltinHooks<'_> {
@@ -42,7 +68,7 @@ impl fmt::Debug for BuiltinHooks<'_> {
 
 /// Shortcuts on the path of a request. A service that has them runs only this crate's code: its requests neither take
 /// long nor call the ring, and each release has a fixed set of operations.
-pub(crate) trait FastPathHooks: Sync {
+pub trait FastPathHooks: Sync {
     /// Executes a request synchronously, in place of `prepare` and `perform`, and appends the response to `response`.
     /// Returns `None` if it has changed nothing and the request needs those methods.
     ///
@@ -51,32 +77,27 @@ pub(crate) trait FastPathHooks: Sync {
 
     /// Announces the keys of requests that are about to be executed, so that their data can be read from memory
     /// together.
-    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>);
+    fn prefetch_keys(&self, _keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {}
 
     /// Like `prefetch_keys`, with the bodies of changes that are about to be applied.
-    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>);
+    fn prefetch_changes(&self, _bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {}
 
     /// An interface that the service's typed client calls instead of `perform` for the partitions of its own node.
-    fn local_api(&self) -> Option<&dyn std::any::Any>;
-
-    /// If `error` means that an owner of an older release cannot decode `payload`, returns a form that it can decode.
-    /// Deduplication must treat both forms as the same request.
-    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes>;
+    fn local_api(&self) -> Option<&dyn std::any::Any> {
+        None
+    }
 }
 
 /// Announces facts about this service, and receives those of the other members.
-pub(crate) trait MembershipHooks: Sync {
-    /// Facts about this service that the node announces in its member record, each of letters, digits and hyphens.
-    fn labels(&self) -> Vec<String>;
-
-    /// Receives the labels of the other members, each with one such member. Called before the first
-    /// `on_own`, and after each change. Must not block.
-    fn set_peer_labels(&self, _labels: &BTreeMap<String, NodeName>) {}
-
-    /// Names a kind of service that must not share its ring with any other kind.
-    fn exclusive_kind(&self) -> Option<&'static str> {
-        None
+pub trait MembershipHooks: Sync {
+    /// The facts about this service that the node announces in its member record.
+    fn facts(&self) -> ServiceFacts {
+        ServiceFacts::default()
     }
+
+    /// Receives the facts of the other members. Called before the first `on_own`, and after each change. Must not
+    /// block.
+    fn set_peer_facts(&self, _peers: &BTreeMap<NodeName, ServiceFacts>) {}
 
     /// Whether `on_release` is saving state under a deadline of its own. Neither it nor a drain times out meanwhile.
     fn is_flushing(&self) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use crate::replica::ReplicatedChange;
-use crate::types::{Capability, Consistency, NodeName, Version};
+use crate::types::{Consistency, Version};
 
 /// The replication state of a partition. See the example of [`ChangeLog`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,18 +157,6 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// The default TTL if it is sliding, that is, renewed by reads. Defaults to `None`.
     fn sliding_ttl(&self) -> Option<Duration> {
         None
-    }
-
-    /// Returns a member of the ring whose release predates tags and invalidation, if there is one. Such a node would
-    /// lose data that it does not support, so the cache rejects those writes until it is upgraded. Defaults to `None`.
-    fn outdated(&self) -> Option<NodeName> {
-        None
-    }
-
-    /// Returns a member of the ring that lacks `capability`, if there is one. Defaults to [`ChangeLog::outdated`].
-    #[doc(hidden)]
-    fn member_without(&self, _capability: Capability) -> Option<NodeName> {
-        self.outdated()
     }
 
     /// Waits until every replica that is in sync at the time of the call confirms that it still follows this grant's

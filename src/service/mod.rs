@@ -1,6 +1,5 @@
 //! The interface between the ring and a service: ownership hooks, request handling and grants. Start at [`Service`].
 
-mod adapter;
 mod builtin;
 mod change_log;
 mod error;
@@ -20,12 +19,8 @@ use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-#[doc(hidden)]
-pub use builtin::BuiltinHooks;
-pub(crate) use builtin::{
-    FastPathHooks, JobHooks, KeyQueueHooks, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks,
-    SETTINGS_LABEL, StoredStateHooks,
-};
+pub use builtin::{BuiltinHooks, FastPathHooks, MembershipHooks};
+pub(crate) use builtin::{JobHooks, KeyQueueHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks, StoredStateHooks};
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
@@ -172,7 +167,7 @@ pub struct Memory {
 /// [`Service::prepare`] and [`Service::perform`].
 pub type Preparation = BoxFuture<'static, Result<(), ServiceError>>;
 
-/// The result of [`Service::execute_now`].
+/// The result of `FastPathHooks::execute_now`.
 #[doc(hidden)]
 #[non_exhaustive]
 pub enum ExecutedNow {
@@ -182,7 +177,7 @@ pub enum ExecutedNow {
     Waiting(Preparation),
 }
 
-/// A key that is about to be used. See [`Service::prefetch_keys`].
+/// A key that is about to be used. See `FastPathHooks::prefetch_keys`.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UpcomingKey<'a> {
@@ -557,11 +552,8 @@ pub trait Service: Send + Sync + 'static {
         let _ = journal;
     }
 
-    /// The hooks of a service that is part of this crate. A wrapper that forwards this method forwards all of them.
-    #[doc(hidden)]
+    /// The hooks of a service that is part of this crate. A service that wraps one of those forwards this method.
     fn builtin_hooks(&self) -> BuiltinHooks<'_> {
         BuiltinHooks::default()
     }
-
-    adapter::released_hooks!();
 }

@@ -1,8 +1,7 @@
 //! The content type and encoding of a body, and how they travel between sidecars.
 //!
-//! The ring's messages have no headers. A call therefore carries its label as a parameter of the operation, which a
-//! sidecar of release 0.3 rejects without executing it. The caller's headers follow the label there. A snapshot carries
-//! its label in a first chunk.
+//! The ring's messages have no headers. A call therefore carries its label as a parameter of the operation. The
+//! caller's headers follow the label there. A snapshot carries its label in a first chunk.
 
 use bytes::Bytes;
 use hyper::HeaderMap;
@@ -98,7 +97,7 @@ impl BodyLabel {
         if headers.is_empty() { labelled } else { format!("{labelled}\t{}", headers.encode()) }
     }
 
-    /// Reverses `attach_to`. There is no label if the caller is a Rust client, or a sidecar of release 0.3.
+    /// Reverses `attach_to`. There is no label if the caller is a Rust client.
     pub(super) fn detach_from(operation: &str) -> (&str, Option<Self>) {
         let (name, parameter) = split_operation(operation);
 

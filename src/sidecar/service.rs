@@ -25,16 +25,14 @@ use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
 use super::suspects::{Evidence, Trial, Work, isolation_error};
 use super::worker::{ExchangeRules, PROBE_INTERVAL, ProbeError, Worker};
-use crate::node::{Phase, Ring};
+use crate::node::Phase;
 use crate::rpc::Headers;
 use crate::service::{
     BoxError, BuiltinHooks, CallerHeaders, Chunks, Form, Grant, MembershipHooks, PlainHeaders, Release, Request,
     Service, ServiceError,
 };
-use crate::types::{BootClock, Clock, ErrorCode, PartitionId};
+use crate::types::{BootClock, Clock, ErrorCode, PartitionId, ServiceFacts};
 
-/// Announced by a sidecar that reads a `BodyLabel` and responds with a `CallResponse`.
-pub(super) const LABELLED_BODIES: &str = "labelled-bodies";
 /// A hook that waits in the queue of a busy worker may take this many times its timeout.
 const BUSY_HOOK_TIMEOUTS: u32 = 3;
 /// Keeps the body of `own` and `release` within the 100 kB that `express.json()` accepts.
@@ -59,11 +57,6 @@ impl WorkerPartitions {
     fn owned_grant(&self, partition: PartitionId) -> Option<Grant> {
         self.held.get(&partition).filter(|grant| grant.is_current() && self.owned.contains(&grant.partition)).cloned()
     }
-}
-
-/// Whether a call may carry its label and headers, as far as this node knows the key's owner.
-pub(super) fn may_label(ring: &Ring, key: &[u8]) -> bool {
-    ring.owner_announces(key, LABELLED_BODIES).unwrap_or_else(|| !ring.any_member_lacks(LABELLED_BODIES))
 }
 
 /// `adopt` repeats a `release` or `discard` that has certainly not run.
@@ -361,9 +354,7 @@ impl Service for WorkerService {
         let label = self.passthrough.response_label(response.headers());
         let mut state = response.into_body();
 
-        // A sidecar of release 0.3 would take the label for a part of the state.
-        let can_label = self.worker.link.ring().is_some_and(|ring| !ring.any_member_lacks(LABELLED_BODIES));
-        let label_chunk = (can_label && !state.is_empty() && !label.is_implied_by(&state)).then(|| label.to_chunk());
+        let label_chunk = (!state.is_empty() && !label.is_implied_by(&state)).then(|| label.to_chunk());
         let chunks =
             std::iter::from_fn(move || (!state.is_empty()).then(|| state.split_to(max_bytes.min(state.len()))));
 
@@ -467,8 +458,8 @@ impl Service for WorkerService {
 }
 
 impl MembershipHooks for WorkerService {
-    fn labels(&self) -> Vec<String> {
-        vec![LABELLED_BODIES.to_owned(), self.passthrough.label()]
+    fn facts(&self) -> ServiceFacts {
+        ServiceFacts { settings_hash: Some(self.passthrough.settings_hash()), ..ServiceFacts::default() }
     }
 }
 
@@ -480,9 +471,7 @@ impl PlainHeaders for WorkerService {
             return None;
         }
 
-        let is_understood = self.worker.link.ring().is_none_or(|ring| may_label(&ring, &request.key));
-
-        is_understood.then(|| label.attach_to(&request.operation, &headers))
+        Some(label.attach_to(&request.operation, &headers))
     }
 
     fn take_plain_headers(&self, response: &mut Bytes) -> Headers {

@@ -8,7 +8,7 @@ use hyper::{HeaderMap, StatusCode};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::body_label::BodyLabel;
-use crate::service::{CallerHeaders, ResponseHead, SETTINGS_LABEL};
+use crate::service::{CallerHeaders, ResponseHead};
 
 /// Tells a status that is the worker's from one that is the ring's.
 const STATUS_HEADER: &str = "Ring-Status";
@@ -33,7 +33,7 @@ pub(crate) struct Passthrough {
     pub(crate) headers: Vec<String>,
     /// The names of the callers' headers that reach the worker.
     pub(crate) caller_headers: Vec<String>,
-    /// Whether declared content types count. If not, the worker gets opaque bodies, as in release 0.3.
+    /// Whether declared content types count. If not, the worker gets opaque bodies.
     pub(crate) content_types: bool,
 }
 
@@ -43,15 +43,15 @@ impl Passthrough {
         self.status || !self.headers.is_empty()
     }
 
-    /// A label that is the same for all nodes that pass on the same parts. Later releases must compute the same.
-    pub(crate) fn label(&self) -> String {
+    /// A hash that is the same for all nodes that pass on the same parts. Later releases must compute the same.
+    pub(crate) fn settings_hash(&self) -> u64 {
         let sorted = |names: &[String]| {
             let names = BTreeSet::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
             Vec::from_iter(names).join(",")
         };
 
         let text = format!("{} {} {}", self.status, sorted(&self.headers), sorted(&self.caller_headers));
-        format!("{SETTINGS_LABEL}{:x}", xxh3_64(text.as_bytes()))
+        xxh3_64(text.as_bytes())
     }
 
     pub(crate) fn select_caller_headers(&self, headers: &HeaderMap) -> CallerHeaders {

@@ -66,7 +66,7 @@ pub(crate) struct StateSettings {
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
     /// Stands for the sidecar's settings on which all nodes should agree.
-    pub(crate) settings_label: Option<String>,
+    pub(crate) settings_hash: Option<u64>,
 }
 
 impl Default for StateSettings {
@@ -83,7 +83,7 @@ impl Default for StateSettings {
             background_concurrency: DEFAULT_BACKGROUND_CONCURRENCY,
             shared_concurrency: usize::MAX,
             forward_headers: Vec::new(),
-            settings_label: None,
+            settings_hash: None,
         }
     }
 }
@@ -420,7 +420,7 @@ impl StateSettings {
             own_quota_bytes: quota_bytes,
             job_grace,
             forward_headers: self.forward_headers.clone(),
-            settings_label: self.settings_label.clone(),
+            settings_hash: self.settings_hash,
             consumer: OnceLock::new(),
             wait_permits: wait_permits(),
             open_watches: AtomicU64::new(0),

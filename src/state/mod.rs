@@ -96,7 +96,7 @@ pub(crate) use self::{
     data::timers::{NAMED_TIMERS_MAX, check_timer_name},
     jobs::api::{JobCrash, JobErrorKind},
     partition::account::sends_max_bytes,
-    protocol::full_reply::{FULL_REPLIES, FullReply, with_headers},
+    protocol::full_reply::{FullReply, with_headers},
     protocol::operation::InternalOperation,
     service::{STATE_KIND, StateService},
     turns::stats::StateStats,

@@ -14,17 +14,16 @@ use tokio::sync::Semaphore;
 
 use super::backup::{export, import};
 use super::data::due::DueKind;
-use super::data::ids::PORTABLE_IDS;
 use super::data::quota::{Quota, QuotaSetting};
 use super::jobs::{crash_notes, grace};
 use super::messages::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::operator::queries;
 use super::partition::durability::{CommitRule, commit_wait, sync_problem};
-use super::protocol::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
+use super::protocol::full_reply::{FullReply, split_headers, with_headers};
 use super::protocol::operation::{InternalOperation, KeyAccess, OutcomeWait};
 use super::sends::delivery;
 use super::turns::executor::TurnExecutor;
-use super::turns::stats::{OlderMembers, StateStats};
+use super::turns::stats::StateStats;
 use super::turns::transition::{TurnOutcome, UncommittedOutcome};
 use super::watch;
 use crate::consumer::PartitionTasks;
@@ -35,28 +34,21 @@ use crate::service::{
     StoredStateHooks,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{DedupInfo, JOBS, NodeName, PartitionId, SENDS, Version, describe_bytes};
+use crate::types::{DedupInfo, NodeName, PartitionId, ServiceFacts, StateFacts, Version, describe_bytes};
 
 /// The kind of a stateful ring, which no other service may join.
 pub(crate) const STATE_KIND: &str = "state";
-/// Followed by the member's quota in bytes.
-const QUOTA_LABEL: &str = "state-quota-";
-/// Announced by a member whose replies wait until the logs are synced.
-const SYNC_LABEL: &str = "state-sync";
 /// How long a handoff waits for the disk on behalf of replies that are still pending.
 const RELEASE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a handoff waits for the messages that are being published. Calls are parked meanwhile.
 const RELEASE_PUBLISH_TIMEOUT: Duration = RELEASE_ACK_TIMEOUT.saturating_add(Duration::from_secs(1));
 
-/// How a member with these service labels keeps its state. `None` if it is not a stateful node.
+/// How a member with this service keeps its state. `None` if it is not a stateful node.
 #[cfg(feature = "http")]
-pub(crate) fn storage_of(labels: &[String], has_write_ahead_log: bool) -> Option<crate::health::Storage> {
+pub(crate) fn storage_of(service: &ServiceFacts, has_write_ahead_log: bool) -> Option<crate::health::Storage> {
     use crate::health::Storage;
 
-    let is_stateful = labels.iter().any(|label| label.starts_with(QUOTA_LABEL));
-    let syncs = labels.iter().any(|label| label == SYNC_LABEL);
-
-    is_stateful.then_some(match (has_write_ahead_log, syncs) {
+    Some(match (has_write_ahead_log, service.state?.syncs) {
         (false, _) => Storage::Memory,
         (true, false) => Storage::Log,
         (true, true) => Storage::SyncedLog,
@@ -71,7 +63,7 @@ pub(crate) struct StateService {
     pub(super) job_grace: Duration,
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
-    pub(super) settings_label: Option<String>,
+    pub(super) settings_hash: Option<u64>,
     /// Set before the node starts, if it consumes a stream.
     pub(super) consumer: OnceLock<Arc<PartitionTasks>>,
     /// Limits the waits for the changes of keys that this node owns.
@@ -83,10 +75,8 @@ pub(crate) struct StateService {
 impl StateService {
     pub(crate) fn stats(&self) -> StateStats {
         let TurnExecutor { store, counters, handler, .. } = &self.executor;
-        let member_without = |label| self.executor.ring().and_then(|ring| ring.member_without_label(label));
-        let older = OlderMembers { without_sends: member_without(SENDS), without_jobs: member_without(JOBS) };
 
-        let mut stats = StateStats::collect(store, counters, &handler.job_limits(), &older);
+        let mut stats = StateStats::collect(store, counters, &handler.job_limits());
         stats.watches = self.open_watches.load(Ordering::Relaxed);
 
         stats
@@ -300,6 +290,7 @@ impl Service for StateService {
             plain_headers: Some(self),
             stored_state: Some(self),
             jobs: Some(self),
+            exclusive_kind: Some(STATE_KIND),
             memory_bytes: Some(self.executor.store.account.memory_bytes()),
             needs_working_log: true,
             ..BuiltinHooks::default()
@@ -382,24 +373,18 @@ impl PlainHeaders for StateService {
 }
 
 impl MembershipHooks for StateService {
-    fn labels(&self) -> Vec<String> {
-        let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)];
-        labels.extend([FULL_REPLIES, PORTABLE_IDS, SENDS, JOBS].map(str::to_owned));
-        labels.extend(self.settings_label.clone());
+    fn facts(&self) -> ServiceFacts {
+        let syncs = self.executor.commit_rule == CommitRule::Synced;
+        let state = StateFacts { quota_bytes: self.own_quota_bytes, syncs };
 
-        if self.executor.commit_rule == CommitRule::Synced {
-            labels.push(SYNC_LABEL.to_owned());
-        }
-
-        labels
+        ServiceFacts { state: Some(state), settings_hash: self.settings_hash, ..ServiceFacts::default() }
     }
 
-    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
+    fn set_peer_facts(&self, peers: &BTreeMap<NodeName, ServiceFacts>) {
         let account = &self.executor.store.account;
         let own = QuotaSetting { node: &self.node, bytes: self.own_quota_bytes };
-        let peers = labels.iter().filter_map(|(label, node)| {
-            Some(QuotaSetting { node, bytes: label.strip_prefix(QUOTA_LABEL)?.parse().ok()? })
-        });
+        let peers =
+            peers.iter().filter_map(|(node, facts)| Some(QuotaSetting { node, bytes: facts.state?.quota_bytes }));
 
         let quota = Quota::smallest(own, peers.clone());
 
@@ -415,10 +400,6 @@ impl MembershipHooks for StateService {
         }
 
         account.set_quota(quota);
-    }
-
-    fn exclusive_kind(&self) -> Option<&'static str> {
-        Some(STATE_KIND)
     }
 }
 

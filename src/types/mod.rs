@@ -6,7 +6,6 @@
 mod admission;
 mod attempts;
 mod binary;
-mod capability;
 mod compact;
 mod decimal;
 mod error_code;
@@ -24,6 +23,7 @@ mod replication;
 mod request_id;
 mod request_totals;
 mod restart;
+mod service_facts;
 mod striped;
 mod text;
 mod throttle;
@@ -34,8 +34,6 @@ mod version;
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 pub(crate) use attempts::AttemptRecord;
 pub(crate) use binary::{BinaryError, append_binary};
-pub use capability::Capability;
-pub(crate) use capability::{JOBS, SENDS};
 pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
 pub use error_code::{ErrorCode, Executed};
@@ -65,6 +63,8 @@ pub use request_id::{DedupInfo, InvalidRequestId, REQUEST_ID_MAX_BYTES, RequestI
 pub use request_totals::RequestTotals;
 pub(crate) use request_totals::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS};
 pub(crate) use restart::run_catching_panic;
+pub use service_facts::ServiceFacts;
+pub(crate) use service_facts::{StateFacts, StoreFacts};
 pub(crate) use striped::Striped;
 #[cfg(feature = "cli")]
 pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;

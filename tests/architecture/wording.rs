@@ -19,7 +19,6 @@ const PHRASES: &[&str] = &[
     "outcome unknown",
     "been applied",
     "unknown operation",
-    "UNKNOWN_COMMAND",
     "PARTLY_APPLIED",
     "NOT_EXECUTED",
     "OUTCOME_UNKNOWN",

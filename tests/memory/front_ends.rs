@@ -1,4 +1,4 @@
-//! The HTTP and NATS front ends on a whole ring: options under their other names, older owners and embedded routes.
+//! The HTTP and NATS front ends on a whole ring: options under their other names, and embedded routes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use nats_ring::http::front::CacheQueries;
 use nats_ring::http::{AppState, BrowserPolicy, RequestLimits, app};
 use nats_ring::metrics::Metrics;
 use nats_ring::node::Queries;
-use nats_ring::rpc::{Bus, CallError, Caller, Headers, Message, Reply};
-use nats_ring::service::{BoxError, Grant, Service, ServiceError};
+use nats_ring::rpc::{Bus, Caller, Headers, Message};
+use nats_ring::service::{BoxError, ServiceError};
 use nats_ring::testing::TestRing;
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -177,32 +177,6 @@ async fn a_ttl_of_zero_gets_the_rings_default_and_head_renews_it() {
     send(routes, "HEAD /v1/keys/k", &[], "").await.status_is(404);
 }
 
-/// An owner that rejects the commands that were added after release 0.2, as that release does.
-struct OlderOwner(Arc<Fake>);
-
-#[async_trait]
-impl Caller for OlderOwner {
-    async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
-        const LAST_KNOWN_COMMAND: u8 = 27;
-
-        if payload[1] > LAST_KNOWN_COMMAND {
-            return Err(ServiceError::bad_request("cache message of format 1: unknown operation or malformed").into());
-        }
-
-        self.0.call(key, operation, payload, timeout).await
-    }
-}
-
-#[tokio::test]
-async fn an_older_owner_serves_inspect_without_tags_and_incr_without_the_ttl() {
-    let routes = routes(Arc::new(OlderOwner(Fake::new().await))).await;
-    send(&routes, "PUT /v1/keys/n?ttl=60", &[("cache-tag", "a")], "5").await.status_is(201);
-    send(&routes, "POST /v1/keys/n/incr", &[], "").await.is(200, &[("cache-control", Some("no-cache"))], b"6");
-
-    let entry: Value = serde_json::from_slice(&send(&routes, "POST /v1/keys/n/inspect", &[], "").await.body).unwrap();
-    assert_eq!((&entry["bytes"], entry.get("tags")), (&json!(1), Some(&Value::Null)));
-}
-
 #[tokio::test]
 async fn embedded_routes_reject_a_forged_post_unless_a_policy_allows_its_origin() {
     let routes = routes(Fake::new().await).await;
@@ -220,42 +194,4 @@ async fn embedded_routes_reject_a_forged_post_unless_a_policy_allows_its_origin(
 
     let allowed = BrowserPolicy::default().allow_origin(shop.1).unwrap().protect(routes);
     send(&allowed, "POST /set", &[shop], entry).await.status_is(200);
-}
-
-/// Executes a first attempt and loses its response. Answers retries like a successor that runs release 0.2.
-struct FailoverToOlderOwner(CacheService);
-
-#[async_trait]
-impl Service for FailoverToOlderOwner {
-    async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
-        self.0.on_own(grants).await
-    }
-
-    async fn handle(&self, grant: &Grant, request: nats_ring::Request) -> Result<Bytes, ServiceError> {
-        const WANTS_TTL: u8 = 126;
-
-        match (request.once.unwrap().again, request.payload[1]) {
-            (false, _) => self.0.handle(grant, request).await.and(Err(ServiceError::new("unknown", "no response"))),
-            (true, WANTS_TTL) => Err(ServiceError::new("bad_request", "unknown operation or malformed")),
-            (true, _) => self.0.handle(grant, request).await,
-        }
-    }
-
-    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
-        self.0.payload_for_older_owner(payload, error)
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_incr_that_fails_over_to_an_older_owner_succeeds_and_counts_once() {
-    let ring = TestRing::builder().partitions(2).build();
-    let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1000, node: "node-1".parse().unwrap() };
-    let service = FailoverToOlderOwner(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
-    let routes = routes(Arc::new(ring.add_node("node-1", Arc::new(service)).await)).await;
-
-    ring.settled().await;
-
-    for sum in [b"1", b"2"] {
-        send(&routes, "POST /v1/keys/n/incr", &[], "").await.is(200, &[], sum);
-    }
 }

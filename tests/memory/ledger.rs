@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nats_ring::service::BuiltinHooks;
 use nats_ring::service::{CopyChunks, ReplicatedChange};
 use nats_ring::types::{PartitionId, Time, Version};
 use nats_ring::{BoxError, Bytes, Chunks, Grant, Request, Service, ServiceError, async_trait};
@@ -59,8 +60,8 @@ impl Service for Ledger {
         Ok(Bytes::new())
     }
 
-    fn exclusive_kind(&self) -> Option<&'static str> {
-        self.kind
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        BuiltinHooks::default().with_exclusive_kind(self.kind)
     }
 
     fn replicates(&self) -> bool {

@@ -9,6 +9,7 @@ use futures::StreamExt;
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits, Selection};
 use nats_ring::node::{FullSyncLimits, NodeError, Ring, Status};
+use nats_ring::service::{BuiltinHooks, MembershipHooks};
 use nats_ring::testing::TestRing;
 use nats_ring::types::Factor;
 use nats_ring::{BoxError, Bytes, Chunks, Grant, NodeName, Release, Request, Service, ServiceError, async_trait};
@@ -133,6 +134,12 @@ struct SlowToMove {
     restored_chunks: AtomicUsize,
 }
 
+impl MembershipHooks for SlowToMove {
+    fn is_flushing(&self) -> bool {
+        self.is_flushing
+    }
+}
+
 #[async_trait]
 impl Service for SlowToMove {
     async fn handle(&self, _: &Grant, _: Request) -> Result<Bytes, ServiceError> {
@@ -144,8 +151,8 @@ impl Service for SlowToMove {
         Ok(())
     }
 
-    fn is_flushing(&self) -> bool {
-        self.is_flushing
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        BuiltinHooks::default().with_membership(self)
     }
 
     async fn snapshot(&self, _: &Grant, _: usize) -> Result<Chunks, BoxError> {

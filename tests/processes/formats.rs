@@ -13,8 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use nats_ring::coord::mem::MemStore;
 use nats_ring::coord::{
-    Claim, ClaimState, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord, Record, RecordEvent,
-    RecordWatcher, Revision, Store, WatchScope,
+    Claim, ClaimState, Key, Lease, LeaseState, Member, MemberFacts, MemberState, Meta, PlanMember, PlanRecord, Record,
+    RecordEvent, RecordWatcher, Revision, Store, WatchScope,
 };
 use nats_ring::rpc::drain::{DrainAnswer, DrainRequest};
 use nats_ring::rpc::envelope::{
@@ -69,7 +69,7 @@ fn records() -> Vec<(Key, Record)> {
         zone: Some("z1".to_owned()),
         weight: 100,
         http: Some("127.0.0.1:8081".to_owned()),
-        version: "0.1.0".to_owned(),
+        facts: MemberFacts::of_release("0.1.0"),
         excluded: vec![PartitionId::new(3)],
         replicates: false,
         return_ms: 0,

@@ -171,7 +171,8 @@ async fn every_front_end_rejects_a_consistency_level_that_lacks_replicas() {
     };
 
     let keyed = async |key: &str, level: &str| {
-        let headers = async_nats::HeaderMap::from_iter([("Nats-Ring-Consistency".parse().unwrap(), level.into())]);
+        let headers =
+            async_nats::HeaderMap::from_iter([("Nats-Ring-Consistency".parse().unwrap(), level.parse().unwrap())]);
         let answer = nats.request_with_headers(format!("cache-platform.key.set.{key}"), headers, "1".into()).await;
         serde_json::from_slice::<Value>(&answer.unwrap().payload).unwrap()
     };

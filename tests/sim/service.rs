@@ -10,8 +10,8 @@ use nats_ring::cache::CacheService;
 use nats_ring::health::Vitals;
 use nats_ring::replica::ReplicatedChange;
 use nats_ring::service::{
-    BoxError, BuiltinHooks, Chunks, CopyChunks, ExecutedNow, Grant, JournalBuffer, Memory, Preparation, Release,
-    Request, Service, ServiceError,
+    BoxError, BuiltinHooks, Chunks, CopyChunks, ExecutedNow, FastPathHooks, Grant, JournalBuffer, Memory, Preparation,
+    Release, Request, Service, ServiceError, UpcomingKey,
 };
 use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Clock, Consistency, DedupInfo, PartitionId};
@@ -279,21 +279,6 @@ impl Service for Recorded {
         answer
     }
 
-    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
-        // The cache declines invalidations, which must not be recorded twice. Only `handle` can be slow.
-        if self.execution_ms(request) > 0 || request.operation == "invalidate" || self.ways == [Way::AsynchronousJob] {
-            return None;
-        }
-
-        // Only a bundled call is encoded in place, after the head of its reply.
-        let way = if response.is_empty() { Way::SynchronousJob } else { Way::BundledCall };
-        self.cache.execute_now(&self.record_execution(way, grant, request), request, response)
-    }
-
-    fn local_api(&self) -> Option<&dyn std::any::Any> {
-        if self.local.is_observing() { self.cache.local_api() } else { None }
-    }
-
     fn operations(&self) -> Vec<&'static str> {
         self.cache.operations()
     }
@@ -434,6 +419,31 @@ impl Service for Recorded {
     }
 
     fn builtin_hooks(&self) -> BuiltinHooks<'_> {
-        self.cache.builtin_hooks()
+        self.cache.builtin_hooks().with_fast_path(self)
+    }
+}
+
+impl FastPathHooks for Recorded {
+    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
+        // The cache declines invalidations, which must not be recorded twice. Only `handle` can be slow.
+        if self.execution_ms(request) > 0 || request.operation == "invalidate" || self.ways == [Way::AsynchronousJob] {
+            return None;
+        }
+
+        // Only a bundled call is encoded in place, after the head of its reply.
+        let way = if response.is_empty() { Way::SynchronousJob } else { Way::BundledCall };
+        self.cache.execute_now(&self.record_execution(way, grant, request), request, response)
+    }
+
+    fn local_api(&self) -> Option<&dyn std::any::Any> {
+        if self.local.is_observing() { self.cache.local_api() } else { None }
+    }
+
+    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {
+        self.cache.prefetch_keys(keys);
+    }
+
+    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {
+        self.cache.prefetch_changes(bodies);
     }
 }

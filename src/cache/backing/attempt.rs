@@ -410,7 +410,7 @@ impl FlushAttempt<'_> {
         self.partition.write().outbox.request_requeue(self.prefix, keys);
         let _withdraw = Withdraw(self.partition, self.prefix);
         let is_done = |outbox: &Outbox| !outbox.is_requeue_requested(self.prefix);
-        let reason = "a row must wait, and other rows cannot go first during a handoff or with nodes of release 0.2";
+        let reason = "a row must wait, and other rows cannot go first during a handoff";
 
         self.change_outbox(self.report_progress(), is_done, reason).await
     }

@@ -20,13 +20,12 @@ use super::batching::{Hurry, MIN_BACKOFF};
 use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::decode::decode_response;
 use crate::cache::engine::store::CacheStore;
-use crate::cache::model::limits::BAD_REQUEST;
 use crate::cache::protocol::command::{CacheResponse, Command, WriteBacklog};
 use crate::cache::protocol::native::encode_command;
 use crate::cache::storage::outbox::Outbox;
-use crate::rpc::{CallError, OneCall, Resend};
+use crate::rpc::{OneCall, Resend};
 use crate::service::{Grant, ServiceError};
-use crate::types::{Capability, Consistency, PartitionId, Time, Version};
+use crate::types::{Consistency, PartitionId, Time, Version};
 
 /// Minimum pause between the polls of a search.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -106,9 +105,8 @@ impl Orphans {
             self.hurry(store);
         }
 
-        let can_requeue = grant.log().is_none_or(|log| log.member_without(Capability::Requeue).is_none());
         let data = partition.read();
-        Ok(summarize(&data.outbox, horizon.unwrap_or(data.last_version()), can_requeue, store.now()))
+        Ok(summarize(&data.outbox, horizon.unwrap_or(data.last_version()), store.now()))
     }
 
     /// Runs the searches that `is_orphan` requests. Never returns.
@@ -173,8 +171,6 @@ async fn poll_owners(client: &CacheClient, horizons: &mut BTreeMap<u16, Version>
                 horizons.insert(partition, backlog.upto);
                 backlogs.push(backlog);
             }
-            // An owner of an earlier release does not know the command, and counts as idle.
-            Err(CallError::Service(error)) if error.code == BAD_REQUEST => {}
             _ => is_complete = false,
         }
     }
@@ -183,7 +179,7 @@ async fn poll_owners(client: &CacheClient, horizons: &mut BTreeMap<u16, Version>
 }
 
 /// Describes an outbox's writes up to the version `upto`.
-fn summarize(outbox: &Outbox, upto: Version, can_requeue: bool, now: Time) -> WriteBacklog {
+fn summarize(outbox: &Outbox, upto: Version, now: Time) -> WriteBacklog {
     // A rejection changes no row, so it must not look like a commit.
     let uncommitted = outbox.rejected_count(upto) as u64;
     let mut backlog = WriteBacklog { upto, uncommitted, tried_within_ms: Some(0), has_superseded: false };
@@ -191,11 +187,6 @@ fn summarize(outbox: &Outbox, upto: Version, can_requeue: bool, now: Time) -> Wr
         let mut waiting_keys = BTreeSet::new();
         for (key, _, lacked_row_at) in outbox.attempts(&prefix).filter(|(_, version, _)| *version <= upto) {
             backlog.uncommitted += 1;
-
-            if !can_requeue && !waiting_keys.is_empty() {
-                // This write cannot be tried before the first one is rejected.
-                continue;
-            }
 
             if waiting_keys.contains(key) {
                 backlog.has_superseded = true;
@@ -269,17 +260,16 @@ mod tests {
         }
 
         outbox.set_held(b"", HeldKeys::from([(b"a"[..].into(), Some((version(1), second(1))))]));
-        let summary = |outbox: &Outbox, upto, can_requeue| {
-            let backlog = summarize(outbox, version(upto), can_requeue, second(3));
+        let summary = |outbox: &Outbox, upto| {
+            let backlog = summarize(outbox, version(upto), second(3));
             (backlog.uncommitted, backlog.tried_within_ms, backlog.has_superseded)
         };
 
-        assert_eq!(summary(outbox, 1, true), (1, Some(2000), false));
-        assert_eq!(summary(outbox, 2, true), (2, Some(2000), true));
-        assert_eq!(summary(outbox, 3, true), (3, None, true));
-        assert_eq!(summary(outbox, 3, false), (3, Some(2000), false));
+        assert_eq!(summary(outbox, 1), (1, Some(2000), false));
+        assert_eq!(summary(outbox, 2), (2, Some(2000), true));
+        assert_eq!(summary(outbox, 3), (3, None, true));
 
         outbox.mark_rejected(b"", version(1), "it has no parent");
-        assert_eq!(summary(outbox, 2, true), (2, None, false), "the key's next write has not been tried");
+        assert_eq!(summary(outbox, 2), (2, None, false), "the key's next write has not been tried");
     }
 }

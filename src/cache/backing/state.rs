@@ -19,9 +19,8 @@ use super::source::{BackingSource, LoadStats};
 use super::turns::Turns;
 use super::writer::Writer;
 use crate::cache::engine::executor::BackedPrefix;
-use crate::cache::protocol::store_labels::StoreAccess;
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, SharedSort, Time};
+use crate::types::{ErrorCode, SharedSort, StoreFacts, Time};
 
 /// Maximum number of keys loading at once on a node. Requests that need further loads are rejected.
 const MAX_LOADS_IN_FLIGHT: usize = 8192;
@@ -96,19 +95,15 @@ impl BackingState {
         self.sources.iter().map(describe).collect()
     }
 
-    /// Describes the stores to the other members.
-    pub(in crate::cache) fn labels(&self) -> Vec<String> {
-        let mut labels = Vec::new();
+    /// The stores that the node announces in its member record.
+    pub(in crate::cache) fn facts(&self) -> Vec<StoreFacts> {
+        let mut stores = Vec::new();
 
         for source in &self.sources {
-            labels.push(StoreAccess::Loads.label(&source.settings.prefix));
-
-            if source.has_writer() {
-                labels.push(StoreAccess::Writes.label(&source.settings.prefix));
-            }
+            stores.push(StoreFacts { prefix: source.settings.prefix.to_vec(), has_writer: source.has_writer() });
         }
 
-        labels
+        stores
     }
 
     /// Whether the key has a backing store.

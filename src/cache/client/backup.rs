@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::cache_client::CacheClient;
 use super::decode::{decode_response, unexpected};
-use super::selection::upgrade_advice;
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::encoding::check_json;
 use crate::cache::model::selector::Selector;
@@ -84,7 +83,7 @@ impl CacheBackupClient {
         through: Option<Epoch>,
     ) -> Result<(Census, NodeName), CallError> {
         let command = Command::Census { selector: Selector::Prefix(prefix), through };
-        let reply = self.call_upgraded(partition, &command).await?;
+        let reply = self.0.call_partition(partition, &command).await?;
 
         match decode_response(&reply)? {
             CacheResponse::Census(census) => Ok((census, reply.node.clone())),
@@ -101,7 +100,9 @@ impl CacheBackupClient {
         max_bytes: usize,
     ) -> Result<Reply, CallError> {
         let max_bytes = u32::try_from(max_bytes).unwrap_or(u32::MAX);
-        self.call_upgraded(partition, &Command::Export { selector: Selector::Prefix(prefix), after, max_bytes }).await
+        self.0
+            .call_partition(partition, &Command::Export { selector: Selector::Prefix(prefix), after, max_bytes })
+            .await
     }
 
     /// Stores entries with one message per owner. A result is `None` if the key keeps what it has.
@@ -125,15 +126,5 @@ impl CacheBackupClient {
         };
 
         self.0.call_all(calls.collect()).await.into_iter().map(|reply| decode(reply?)).collect()
-    }
-
-    async fn call_upgraded(&self, partition: PartitionId, command: &Command<'_>) -> Result<Reply, CallError> {
-        let reply = self.0.call_partition(partition, command).await;
-
-        // Not `unavailable`, which the caller would retry.
-        reply.map_err(|error| match upgrade_advice(&error, partition.get()) {
-            Some(advice) => ServiceError::bad_request(advice).into(),
-            None => error,
-        })
     }
 }

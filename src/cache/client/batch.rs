@@ -27,7 +27,6 @@ use super::local_batch::{Corrections, LocalBatch};
 use super::local_node::LocalNode;
 use crate::cache::model::consistency;
 use crate::cache::protocol::command::Command;
-use crate::cache::protocol::compat::is_unknown_command;
 use crate::cache::protocol::json::{self, ResponseOrigin};
 use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
@@ -243,11 +242,6 @@ impl UnsentCommand<'_> {
         let client = self.item.client(batch_client, self.index);
         client.batch_call(Bytes::copy_from_slice(&self.item.key), &self.item.command)
     }
-
-    async fn run_alone(&self, batch_client: &CacheClient) -> Result<Reply, CallError> {
-        let client = self.item.client(batch_client, self.index);
-        client.run(Bytes::copy_from_slice(&self.item.key), &self.item.command).await
-    }
 }
 
 /// The progress of one batch.
@@ -368,16 +362,6 @@ impl<'a> BatchExecution<'a> {
             let mut deferred = Vec::new();
             for (command, reply) in commands.into_iter().zip(replies) {
                 match reply {
-                    // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
-                    Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
-                        if now() >= self.deadline {
-                            deferred.push(command);
-                            continue;
-                        }
-
-                        let reply = command.run_alone(client).await;
-                        self.complete(command.index, reply);
-                    }
                     Some(reply) => self.complete(command.index, reply),
                     None => deferred.push(command),
                 }

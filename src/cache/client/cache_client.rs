@@ -26,7 +26,6 @@ use crate::cache::model::limits::{LOADING, Limits, bad_request, check_key};
 use crate::cache::model::replies::GetReply;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::Command;
-use crate::cache::protocol::compat::is_unknown_command;
 use crate::cache::protocol::native::{append_command, encode_command};
 use crate::rpc::{
     CallError, CallOptions, Caller, OneCall, QueuedCall, READ_TIMEOUT, Reply, Resend, RouterRef, WRITE_TIMEOUT,
@@ -231,7 +230,7 @@ impl CacheClient {
         }
     }
 
-    /// Runs a [`Command::Add`] whose response includes the entry's TTL, unless the owner runs an older release.
+    /// Runs a [`Command::Add`] whose response includes the entry's TTL.
     #[cfg(feature = "http")]
     pub(crate) async fn run_add_with_ttl(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         check_key(&key)?;
@@ -245,12 +244,7 @@ impl CacheClient {
         let payload = crate::cache::protocol::native::ask_for_ttl(&payload);
         let timeout = self.write_timeout;
 
-        match self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend }).await {
-            Err(CallError::Service(error)) if is_unknown_command(&error) => {
-                Box::pin(self.request_owner(&key, command, timeout)).await
-            }
-            reply => reply,
-        }
+        self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend }).await
     }
 
     /// Runs `inspect` with the read preference, as a use of the entry, and invalidates the key in the near cache, whose
@@ -342,8 +336,7 @@ impl CacheClient {
         })
     }
 
-    /// Sends a command, or resumes its queued call. If the owner runs an older release that lacks the command, sends an
-    /// equivalent command instead, if there is one.
+    /// Sends a command, or resumes its queued call.
     async fn send(
         &self,
         key: &Bytes,
@@ -352,25 +345,15 @@ impl CacheClient {
         timeout: Duration,
         queued: Option<QueuedCall<'_>>,
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        let call_owner = |operation, payload, resend| {
-            let call = self.caller.call_with(key.clone(), operation, payload, CallOptions { timeout, resend });
-            call.map_ok(|reply| (reply, None))
-        };
-
         let (payload, resend) = self.prepare_payload(key, command)?;
-        let result = match queued {
-            Some(call) => Box::pin(call.resume(key.clone(), command.name(), payload, from)).await,
-            None if from == ReadFrom::Owner => call_owner(command.name(), payload, resend).await,
-            None => self.caller.read_from(key.clone(), command.name(), payload, (from, timeout)).await,
-        };
 
-        match result {
-            Err(CallError::Service(error)) if from == ReadFrom::Owner && is_unknown_command(&error) => {
-                let legacy = command.legacy_equivalent().ok_or_else(|| unsupported_by_owner(command))?;
-                let (payload, resend) = self.prepare_payload(key, &legacy)?;
-                call_owner(legacy.name(), payload, resend).await
+        match queued {
+            Some(call) => Box::pin(call.resume(key.clone(), command.name(), payload, from)).await,
+            None if from == ReadFrom::Owner => {
+                let call = self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend });
+                Ok((call.await?, None))
             }
-            result => result,
+            None => self.caller.read_from(key.clone(), command.name(), payload, (from, timeout)).await,
         }
     }
 
@@ -569,15 +552,6 @@ pub(super) fn named_request_id(name: &[u8], operation: &str, key: &[u8]) -> Resu
 
 fn value_bytes(command: &Command<'_>) -> usize {
     command.value().map_or(0, |(value, _)| value.len())
-}
-
-fn unsupported_by_owner(command: &Command<'_>) -> ServiceError {
-    bad_request(format!(
-        "{}: the key's owner runs an older release that does not support this command{}, or is not a cache node; \
-         upgrade all nodes, or use a ring without workers",
-        command.name(),
-        if command.adds_tags() { " with tags" } else { "" }
-    ))
 }
 
 /// The error for a `Caller` that returned fewer results than it was given calls.

@@ -184,7 +184,7 @@ async fn run_as<T>(
     convert: impl Fn(Responder<'_>, &CacheResponse<'_>) -> Result<T, ServiceError>,
 ) -> Option<Result<T, CallError>> {
     let (router, server) = router_and_server(client)?;
-    server.service().local_api()?;
+    server.service().builtin_hooks().fast_path?.local_api()?;
 
     // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
     tokio::task::coop::consume_budget().await;

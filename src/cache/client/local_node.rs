@@ -47,7 +47,8 @@ impl<'a> LocalNode<'a> {
     /// `None` if the node's service is not the cache itself, but wraps it.
     #[inline]
     pub(super) fn new(router: &'a Router, server: &'a Arc<Server>) -> Option<Self> {
-        let executor = server.service().local_api()?.downcast_ref()?;
+        let hooks = server.service().builtin_hooks().fast_path?;
+        let executor = hooks.local_api()?.downcast_ref()?;
 
         Some(Self { router, server, executor, trace: sampled_context(), scratch: Vec::new() })
     }

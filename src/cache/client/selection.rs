@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cache_client::CacheClient;
 use super::decode::{decode_response, unexpected};
-use crate::cache::model::limits::{UNAVAILABLE, bad_request, check_key};
+use crate::cache::model::limits::{bad_request, check_key};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
@@ -279,10 +279,7 @@ impl CacheClient {
         }
 
         let replies = self.call_many(calls).await.into_iter();
-        let replies = partitions.into_iter().zip(replies);
-        Ok(replies
-            .map(|(partition, reply)| (partition, reply.map_err(|error| explain_old_release(error, partition))))
-            .collect_by_insertion())
+        Ok(partitions.into_iter().zip(replies).collect_by_insertion())
     }
 }
 
@@ -311,39 +308,10 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
     Err(CallError::Unknown { partition, reason: format!("{PARTLY_APPLIED}: {cause}") })
 }
 
-/// Replaces the misleading `bad_request` of an owner that does not support the command with advice to upgrade.
-fn explain_old_release(error: CallError, partition: u16) -> CallError {
-    upgrade_advice(&error, partition).map_or(error, |advice| ServiceError::new(UNAVAILABLE, advice).into())
-}
-
-/// `None` unless the error says that the owner does not support a command for a whole partition.
-pub(super) fn upgrade_advice(error: &CallError, partition: u16) -> Option<String> {
-    match error {
-        CallError::Service(error) if Rejection::of(error).is_unknown_partition_command() => {
-            Some(format!("the owner of partition {partition} runs an earlier release; upgrade all nodes first"))
-        }
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_an_unsupported_command_is_blamed_on_an_earlier_release() {
-        let explained = |message: &str| explain_old_release(bad_request(message).into(), 3);
-        for message in [
-            "field \"key\": it is empty; 1 to 1024 bytes are allowed",
-            "cache message of format 1: unknown operation or malformed",
-        ] {
-            assert!(explained(message).to_string().contains("partition 3 runs an earlier release"), "{message}");
-        }
-
-        let other = "cache message: unknown consistency level";
-        assert_eq!(explained(other), bad_request(other).into());
-    }
 
     #[test]
     fn a_partly_applied_invalidation_has_an_unknown_outcome() {

@@ -31,8 +31,6 @@ const ANNOUNCE_DELAY: Duration = Duration::from_millis(300);
 const SUBSCRIPTION_CAPACITY: usize = 512;
 /// A node that sends no heartbeat for 4 s is presumed dead, and its last changes may be lost.
 const SILENT_TICKS_MAX: u64 = 8;
-/// Nodes of release 0.2 and earlier send no heartbeats, and only respond to announcements.
-const SILENT_TICKS_MAX_WITHOUT_HEARTBEATS: u64 = 3 * TICKS_PER_ANNOUNCEMENT;
 /// Changes of any other kind come from a later release, and are skipped.
 const KNOWN_EVENTS: [&str; 4] = ["set", "touch", "delete", "invalidate"];
 
@@ -154,8 +152,8 @@ struct NodeMessage {
     /// Whether the node dropped changes before this message.
     missed: bool,
     changes: Vec<EntryChange>,
-    /// Whether the node owns no partition after these changes. Absent in release 0.2 and earlier.
-    idle: Option<bool>,
+    /// Whether the node owns no partition after these changes.
+    idle: bool,
     /// Present while the node reports expiries.
     expiry: Option<NodeExpiries>,
 }
@@ -166,7 +164,7 @@ struct NodeExpiries {
     /// Whether entries may have expired unreported before this message.
     missed: bool,
     changes: Vec<EntryChange>,
-    /// Absent if the node has evicted nothing, and in release 0.5.
+    /// Absent if the node has evicted nothing.
     #[serde(default)]
     evicted: EvictionSummary,
 }
@@ -362,7 +360,7 @@ impl EntryWatch {
             !is_silent
         });
 
-        // A node of an earlier release never reports expiries, so its gap is reported every 5 s.
+        // A node may keep reporting no expiries, so that gap is reported only every 5 s.
         if is_due {
             has_gap |= std::mem::take(&mut self.has_expiry_gap);
         }
@@ -387,12 +385,10 @@ impl EntryWatch {
             return;
         };
 
-        let silent_at = self.ticks + idle.map_or(SILENT_TICKS_MAX_WITHOUT_HEARTBEATS, |_| SILENT_TICKS_MAX);
-        let position =
-            FeedPosition { incarnation: incarnation.clone(), sequence, is_idle: idle == Some(true), silent_at };
+        let silent_at = self.ticks + SILENT_TICKS_MAX;
+        let position = FeedPosition { incarnation: incarnation.clone(), sequence, is_idle: idle, silent_at };
 
-        // A node of an earlier release may have made changes before its first message.
-        let is_from_start = sequence == 1 && idle.is_some();
+        let is_from_start = sequence == 1;
         let is_contiguous = match self.nodes.insert(node, position) {
             Some(previous) if previous.incarnation == incarnation => sequence == previous.sequence + 1,
             Some(previous) => previous.is_idle && is_from_start,
@@ -406,7 +402,7 @@ impl EntryWatch {
         self.on_changes(changes);
 
         if self.wants_expiry {
-            self.on_expiries(expiry, idle == Some(true));
+            self.on_expiries(expiry, idle);
         }
     }
 
@@ -471,7 +467,7 @@ mod tests {
 
     /// Whether an established watcher reports a gap within `seconds` of these messages from one node, each given as
     /// incarnation, number and `idle`.
-    async fn reports_gap(messages: &[(&str, u64, Option<bool>)], seconds: u64) -> bool {
+    async fn reports_gap(messages: &[(&str, u64, bool)], seconds: u64) -> bool {
         let switch = MemSwitch::new(1);
         let mut watch = EntryWatch::open(Arc::new(switch.bus()), &RingName::new("r").unwrap()).await.unwrap();
         assert_eq!(watch.next().await, Some(EntryEvent::Watching));
@@ -514,8 +510,7 @@ mod tests {
 
         for (node, changes, expiries) in [("new", set, expire(2)), ("old", json!([]), expire(1))] {
             let expiry = json!({"missed": false, "changes": expiries});
-            let body =
-                json!({"node": node, "life": "a", "number": 1, "missed": false, "changes": changes, "expiry": expiry});
+            let body = json!({"node": node, "life": "a", "number": 1, "missed": false, "changes": changes, "idle": false, "expiry": expiry});
 
             watch.on_message(&Message { payload: body.to_string().into(), ..Message::default() });
         }
@@ -526,14 +521,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_gap_is_reported_exactly_when_a_node_may_have_unreported_changes() {
-        let idle = Some(true);
-        let owner = Some(false);
+        let idle = true;
+        let owner = false;
         assert!(!reports_gap(&[("a", 1, idle), ("a", 2, owner), ("a", 3, idle)], 60).await, "join and drain");
         assert!(!reports_gap(&[("a", 1, idle), ("b", 1, idle)], 60).await, "restart after a drain");
         assert!(reports_gap(&[("a", 1, idle), ("a", 2, owner)], 5).await, "crash");
         assert!(reports_gap(&[("a", 1, owner), ("b", 1, idle)], 1).await, "restart after a crash");
         assert!(reports_gap(&[("a", 2, idle)], 1).await, "first message lost");
         assert!(reports_gap(&[("a", 1, idle), ("a", 3, idle)], 1).await, "later message lost");
-        assert!(reports_gap(&[("a", 1, None)], 1).await, "join of an earlier release");
     }
 }

@@ -15,14 +15,14 @@ use super::load;
 use super::store::CacheStore;
 use crate::cache::model::condition::PRECONDITION_FAILED;
 use crate::cache::model::consistency::{self, ReplicaWait};
-use crate::cache::model::limits::{Limits, UNAVAILABLE};
+use crate::cache::model::limits::Limits;
 use crate::cache::model::rejection::RejectedRequest;
 use crate::cache::protocol::command::{Command, Encode};
 use crate::cache::protocol::native;
 use crate::cache::storage::dedup::DedupKey;
 use crate::cache::storage::stats::add;
-use crate::service::{ExecutedNow, Form, Grant, REQUEST_ID_REUSED, ReplicationState, ServiceError};
-use crate::types::{Capability, Consistency, DedupInfo, ErrorCode, Version};
+use crate::service::{ExecutedNow, Form, Grant, ReplicationState, ServiceError};
+use crate::types::{Consistency, DedupInfo, ErrorCode, Version};
 
 /// A valid command with its options.
 pub(in crate::cache) struct CommandCall<'a> {
@@ -143,16 +143,9 @@ impl Executor {
         self.backed_prefixes.iter().find(|backed| key.starts_with(&backed.prefix))
     }
 
-    /// Requires that all members support the command, and that enough replicas are in sync.
+    /// Requires that enough replicas are in sync.
     #[inline(always)]
     fn check(&self, call: &CommandCall<'_>, context: &CommandContext<'_>) -> Result<(), ServiceError> {
-        if call.command.needs_upgraded_members() {
-            require_capability(call.grant, Capability::Tags, "tags and invalidation")?;
-        }
-        if context.backing_prefix_len.is_some() {
-            require_capability(call.grant, Capability::DatabaseWrites, "database writes")?;
-        }
-
         // A retry of an executed write must not be reported as not executed.
         if call.replicas.suffice_for(call.level) || self.store.was_executed(context) {
             return Ok(());
@@ -163,39 +156,20 @@ impl Executor {
 
     #[inline(always)]
     fn apply(&self, call: &CommandCall<'_>, context: &CommandContext<'_>, encode: &Encode<'_>) -> AppliedCommand {
-        let mut result = execute(&self.store, context, call.command, &self.limits, encode);
-        if let Err(rejected) = result {
-            result = self.after_rejection(call.command, context, rejected, encode);
+        let result = execute(&self.store, context, call.command, &self.limits, encode);
+        if let Err(rejected) = &result {
+            self.after_rejection(call.command, context, rejected);
         }
 
         AppliedCommand { result, level: call.level, is_throttled: is_throttled(call.command) }
     }
 
     #[cold]
-    fn after_rejection(
-        &self,
-        command: &Command<'_>,
-        context: &CommandContext<'_>,
-        rejected: RejectedRequest,
-        encode: &Encode<'_>,
-    ) -> Result<(Bytes, Version), RejectedRequest> {
-        // An earlier attempt may have reached an owner of release 0.1, in the older form of the command.
-        if rejected.error.code == REQUEST_ID_REUSED
-            && let Some(dedup_key) = context.dedup_key
-            && let Some(legacy) = command.legacy_equivalent()
-        {
-            let legacy_key = native_dedup_key(dedup_key.dedup, command.name(), context.key, &legacy, &mut Vec::new())?;
-            let context = CommandContext { dedup_key: Some(&legacy_key), ..*context };
-
-            return execute(&self.store, &context, command, &self.limits, encode);
-        }
-
+    fn after_rejection(&self, command: &Command<'_>, context: &CommandContext<'_>, rejected: &RejectedRequest) {
         // A loaded value was rejected. If its load permit is still held, release it so that the next caller can reload.
         if rejected.error.code == PRECONDITION_FAILED && command.value().is_some() && command.condition().has_permit() {
             load::release_rejected_permit(&self.store, context, command.condition());
         }
-
-        Err(rejected)
     }
 }
 
@@ -216,7 +190,7 @@ impl BackedPrefix {
         if self.has_writer {
             context.backing_prefix_len = u16::try_from(self.prefix.len()).ok();
         } else if !self.grace.is_zero() {
-            context.is_cache_only = require_capability(context.grant, Capability::Tags, "tags").is_ok();
+            context.is_cache_only = true;
         }
     }
 }
@@ -285,11 +259,4 @@ pub(in crate::cache) fn native_dedup_key(
     native::append_command(scratch, command, None, value_bytes)?;
 
     Ok(DedupKey::new(dedup, Form::Native, operation, key, native::body(scratch)))
-}
-
-/// Rejects a write whose effect would be lost if a member without `capability` replicated it.
-fn require_capability(grant: &Grant, capability: Capability, feature: &str) -> Result<(), ServiceError> {
-    let Some(node) = grant.log().and_then(|log| log.member_without(capability)) else { return Ok(()) };
-
-    Err(ServiceError::not_executed(UNAVAILABLE, format!("{feature} need support on every node; upgrade '{node}'")))
 }

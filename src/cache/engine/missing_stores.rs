@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::RwLock;
 
 use crate::cache::protocol::command::Command;
-use crate::cache::protocol::store_labels::StoreAccess;
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, NodeName};
+use crate::types::{ErrorCode, NodeName, ServiceFacts, StoreFacts};
 
 /// For each access that this node lacks for a prefix, a member that has it.
 #[derive(Default)]
@@ -29,24 +28,30 @@ pub(in crate::cache) struct MissingStores {
 }
 
 impl MissingStores {
-    pub(in crate::cache) fn update(&self, own_labels: &[String], peer_labels: &BTreeMap<String, NodeName>) {
+    pub(in crate::cache) fn update(&self, own: &[StoreFacts], peers: &BTreeMap<NodeName, ServiceFacts>) {
         let mut by_prefix = BTreeMap::<Vec<u8>, MissingAccess>::new();
         let mut is_any_missing = false;
 
         // This node's own stores are listed too, because they take keys away from a shorter prefix.
-        for (_, prefix) in own_labels.iter().filter_map(|label| StoreAccess::parse(label)) {
-            by_prefix.insert(prefix, MissingAccess::default());
+        for store in own {
+            by_prefix.insert(store.prefix.clone(), MissingAccess::default());
         }
 
-        for (label, node) in peer_labels.iter().filter(|(label, _)| !own_labels.contains(label)) {
-            let Some((access, prefix)) = StoreAccess::parse(label) else { continue };
+        for (node, facts) in peers {
+            for store in &facts.stores {
+                let own_store = own.iter().find(|own| own.prefix == store.prefix);
+                let missing = by_prefix.entry(store.prefix.clone()).or_default();
 
-            let missing = by_prefix.entry(prefix).or_default();
-            match access {
-                StoreAccess::Loads => missing.loader = Some(node.clone()),
-                StoreAccess::Writes => missing.writer = Some(node.clone()),
+                if own_store.is_none() {
+                    missing.loader = Some(node.clone());
+                    is_any_missing = true;
+                }
+
+                if store.has_writer && !own_store.is_some_and(|own| own.has_writer) {
+                    missing.writer = Some(node.clone());
+                    is_any_missing = true;
+                }
             }
-            is_any_missing = true;
         }
 
         *self.by_prefix.write() = by_prefix;

@@ -24,7 +24,7 @@ use crate::cache::storage::dedup::DedupOutcome;
 use crate::cache::storage::partition::{Locked, Partition, PartitionData};
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
-use crate::types::{Capability, Time, Version};
+use crate::types::{Time, Version};
 
 /// A renewal is a write, so it happens only after this fraction (1/n) of the TTL has passed, not on every read.
 const RENEWAL_DIVISOR: u32 = 10;
@@ -79,17 +79,12 @@ pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) -> Option<
     // The renewal is not the write that the caller requested, so it gets no deduplication record.
     let context = &CommandContext { dedup_key: None, ..*context };
 
-    // An older replica would give the entry the renewal's version, and disagree with the owner.
-    let keeps_version = context.grant.log()?.member_without(Capability::Renewals).is_none();
     let mut data = partition.write();
     if !is_renewal_due(&data, context.key, ttl, now) || context.ensure_serving(&data, now).is_err() {
         return None;
     }
 
-    match keeps_version {
-        true => renew(store, &mut data, context, ttl, now),
-        false => write_expiry(store, &mut data, context, Some(ttl), None, now),
-    }
+    renew(store, &mut data, context, ttl, now)
 }
 
 /// Restarts an entry's TTL and keeps its version, so that a compare-and-set on it still succeeds. The write has a

@@ -25,7 +25,7 @@ use crate::cache::storage::permits::LoadedValue;
 use crate::cache::storage::stats::add;
 use crate::replica::ReplicatedChange;
 use crate::service::{Grant, ServiceError};
-use crate::types::{Capability, Time, Version};
+use crate::types::{Time, Version};
 
 /// A value to be stored.
 #[derive(Debug, Clone, Copy)]
@@ -290,10 +290,9 @@ pub(in crate::cache) fn log_progress(data: &mut PartitionData, grant: &Grant, pr
     version
 }
 
-/// Moves the writes that the flush has asked to requeue to the end of the outbox, here and on the replicas. Does
-/// nothing while a member lacks the capability, because that member would evict their entries.
+/// Moves the writes that the flush has asked to requeue to the end of the outbox, here and on the replicas.
 pub(in crate::cache) fn requeue(data: &mut PartitionData, grant: &Grant, prefix: &[u8], now: Time) {
-    if !data.serves(grant.epoch()) || grant.log().is_some_and(|log| log.member_without(Capability::Requeue).is_some()) {
+    if !data.serves(grant.epoch()) {
         return;
     }
 

@@ -50,7 +50,7 @@ pub(in crate::cache) fn non_object_cause(body: &[u8]) -> String {
 ///
 /// # Errors
 /// `bad_request`, with the position of the syntax error.
-pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
+pub(crate) fn check_json(value: &[u8]) -> Result<(), ServiceError> {
     if is_plain_string(value) {
         return Ok(());
     }

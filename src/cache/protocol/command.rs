@@ -448,12 +448,7 @@ impl<'a> Command<'a> {
             || matches!(self, Self::Reads { .. } | Self::Fetch { .. })
     }
 
-    /// Whether a member running release 0.1 or older would lose the command's effect.
-    pub(in crate::cache) fn needs_upgraded_members(&self) -> bool {
-        matches!(self, Self::Invalidate(_)) || self.value().is_some_and(|(_, stored)| is_tagged(stored))
-    }
-
-    /// Whether the command adds tags to an existing entry, which an owner of release 0.2 does not do.
+    /// Whether the command adds tags to an existing entry.
     pub(in crate::cache) fn adds_tags(&self) -> bool {
         matches!(self, Self::Append { content_type, .. } | Self::Merge { content_type, .. } if is_tagged(content_type))
     }

@@ -205,7 +205,9 @@ fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::cache::protocol::plain::parse_set;
+    use crate::cache::protocol::command::Command;
+    use crate::cache::protocol::json::RequestFields;
+    use crate::cache::protocol::table;
     use std::time::Duration;
 
     const LIMITS: Limits = Limits { max_value_bytes: 40 };
@@ -213,10 +215,13 @@ mod tests {
     fn set(payload: &[u8], headers: &[(&str, &str)]) -> Result<(String, Option<Duration>), ServiceError> {
         let headers: Vec<_> = headers.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         let body = body("set", "k\"1", Bytes::copy_from_slice(payload), &headers, &LIMITS)?;
-        let parsed = parse_set(&body, &LIMITS).unwrap();
-        assert_eq!(parsed.key, "k\"1");
+        let fields = RequestFields::read("set", &body).unwrap();
+        assert_eq!(fields.key("set").unwrap(), "k\"1");
 
-        Ok((String::from_utf8(parsed.value.to_vec()).unwrap(), parsed.ttl))
+        let command = fields.parse_command(table::find("set").unwrap(), &LIMITS).unwrap().command;
+        let Command::Set { value, ttl_ms, .. } = command else { panic!("{command:?}") };
+
+        Ok((String::from_utf8(value.to_vec()).unwrap(), ttl_ms.map(Duration::from_millis)))
     }
 
     #[test]

@@ -5,13 +5,14 @@
 //!
 //! - Commands: `command`, `table` (names and arguments), `summary` (replica comparison), `backup` (exports).
 //! - Arguments: `fields` (which command takes which), `misnamed_fields` (other systems' names), `misspellings`.
-//! - Encodings: `native` (between nodes), `json`, `keyed` (key in the subject), `plain` (the first release's API).
+//! - Encodings: `native` (between nodes), `json`, `keyed` (key in the subject), `plain` (parts of `json` for front ends).
 //! - The change feed: `subjects`, `evictions`.
-//! - The databases in a member's record: `store_labels`.
+//! - The keys that have a database: `database_keys`.
 
 pub(super) mod backup;
 pub(crate) mod command;
-pub(super) mod compat;
+#[cfg(feature = "cli")]
+pub(super) mod database_keys;
 pub(super) mod evictions;
 pub(crate) mod fields;
 pub(crate) mod json;
@@ -19,10 +20,8 @@ pub(super) mod keyed;
 pub(crate) mod misnamed_fields;
 pub(crate) mod misspellings;
 pub(super) mod native;
-#[doc(hidden)]
-pub mod plain;
+pub(crate) mod plain;
 pub(super) mod refill;
-pub(super) mod store_labels;
 pub(super) mod subjects;
 pub(super) mod summary;
 pub(crate) mod table;

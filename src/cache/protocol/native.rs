@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{CacheResponse, Command};
 use crate::cache::model::limits::bad_request;
-use crate::rpc::UNKNOWN_COMMAND;
 use crate::service::ServiceError;
 use crate::types::{BinaryError, Consistency, ErrorCode, append_binary};
 
@@ -15,12 +14,10 @@ use crate::types::{BinaryError, Consistency, ErrorCode, append_binary};
 const FORMAT: u8 = 1;
 /// The format of requests with a consistency level: one byte for the level, then the same body as [`FORMAT`].
 const FORMAT_WITH_CONSISTENCY: u8 = 2;
-/// Precedes an `append` or `merge` that has tags. Release 0.2 would drop the tags, but takes this byte for an unknown
-/// command. No variant of [`Command`] may have this index.
+/// Precedes an `append` or `merge` that has tags. No variant of [`Command`] may have this index.
 const ADDS_TAGS: u8 = 127;
-/// Precedes an `incr` whose sender can decode a sum with its TTL. Release 0.2 takes this byte for an unknown command
-/// too, and no variant of [`Command`] may have this index either.
-pub(super) const WANTS_TTL: u8 = 126;
+/// Precedes an `incr` whose response must have the TTL. No variant of [`Command`] may have this index either.
+const WANTS_TTL: u8 = 126;
 
 /// Encodes a [`Command`] and its optional consistency level.
 pub(in crate::cache) fn encode_command(
@@ -81,7 +78,7 @@ pub(in crate::cache) fn wants_ttl(payload: &[u8]) -> bool {
 }
 
 /// Splits a request after its format and consistency level.
-pub(super) fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
+fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
     let prefix_len = if payload.starts_with(&[FORMAT_WITH_CONSISTENCY]) { 2 } else { 1 };
     payload.split_at(prefix_len.min(payload.len()))
 }
@@ -138,7 +135,7 @@ pub(in crate::cache) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Res
 fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ServiceError> {
     let (message, trailing) = postcard::take_from_bytes(body)
         .map_err(BinaryError::from)
-        .map_err(|e| bad_request(format!("cache message of format {FORMAT}: {UNKNOWN_COMMAND} or malformed: {e}")))?;
+        .map_err(|e| bad_request(format!("cache message of format {FORMAT}: unknown operation or malformed: {e}")))?;
     if !trailing.is_empty() {
         return Err(bad_request(format!(
             "cache message of format {FORMAT}: {} unexpected trailing bytes",
@@ -155,7 +152,6 @@ mod tests {
     use super::*;
     use crate::cache::model::condition::{Condition, Matching};
     use crate::cache::protocol::command::{CacheResponse, FoundEntry};
-    use crate::cache::protocol::compat::without_ttl_mark;
     use crate::types::{Epoch, Version};
 
     #[test]
@@ -180,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_adds_tags_is_unknown_to_earlier_releases() {
+    fn the_mark_of_a_command_that_adds_tags_does_not_change_the_request() {
         let tags = crate::cache::model::tags::suffix(["a"]).unwrap();
         for command in [
             Command::Append { value: b"[]", content_type: &tags, ttl_ms: None, condition: Condition::NONE },
@@ -193,26 +189,20 @@ mod tests {
                 let payload = encode_command(&command, level, 0).unwrap();
                 assert_eq!(payload[prefix_len], 127);
 
-                let error = decode_body::<Command<'_>>(&payload[prefix_len..]).unwrap_err();
-                assert!(error.message.contains(UNKNOWN_COMMAND), "{error}");
                 assert_eq!(decode_command(&payload).unwrap(), (level, command.clone()));
-                assert_eq!(body(&payload), body(&unmarked), "a retry through an earlier release is the same request");
+                assert_eq!(body(&payload), body(&unmarked));
             }
         }
     }
 
     #[test]
-    fn asking_for_the_ttl_does_not_change_the_request_and_is_unknown_to_earlier_releases() {
+    fn asking_for_the_ttl_does_not_change_the_request() {
         let command = Command::Add { by: 1.into(), ttl_ms: None, new_ttl_ms: Some(5) };
         for level in [None, Some(Consistency::Quorum)] {
             let plain = encode_command(&command, level, 0).unwrap();
             let marked = ask_for_ttl(&plain);
-            assert_eq!((without_ttl_mark(&marked), without_ttl_mark(&plain)), (Some(plain.clone()), None));
             assert!(wants_ttl(&marked) && !wants_ttl(&plain));
             assert_eq!((decode_command(&marked).unwrap(), body(&marked)), ((level, command.clone()), body(&plain)));
-
-            let error = decode_body::<Command<'_>>(split_prefix(&marked).1).unwrap_err();
-            assert!(error.message.contains(UNKNOWN_COMMAND), "{error}");
         }
     }
 

@@ -12,7 +12,6 @@ use super::refill::{self, RefillSender};
 use crate::cache::engine::context::stale_for;
 use crate::cache::engine::ttl::is_renewal_due;
 use crate::cache::protocol::command::Command;
-use crate::cache::protocol::compat::{is_unknown_command, without_ttl_mark};
 use crate::cache::protocol::native;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::prefetch::prefetch;
@@ -22,7 +21,7 @@ use crate::service::{
     AppliedRefill, BoxError, ExecutedNow, FastPathHooks, Grant, MembershipHooks, MemoryHooks, MemoryUsage,
     PersistenceHooks, Refill, RefillPosition, ReplicaReadHooks, Request, ServiceError, Shortage, UpcomingKey,
 };
-use crate::types::{Consistency, NodeName, PartitionId, Version};
+use crate::types::{Consistency, NodeName, PartitionId, ServiceFacts, Version};
 
 impl FastPathHooks for CacheService {
     fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
@@ -45,19 +44,15 @@ impl FastPathHooks for CacheService {
     fn local_api(&self) -> Option<&dyn std::any::Any> {
         Some(&self.executor)
     }
-
-    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
-        if is_unknown_command(error) { without_ttl_mark(payload) } else { None }
-    }
 }
 
 impl MembershipHooks for CacheService {
-    fn labels(&self) -> Vec<String> {
-        self.backing.labels()
+    fn facts(&self) -> ServiceFacts {
+        ServiceFacts { stores: self.backing.facts(), ..ServiceFacts::default() }
     }
 
-    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
-        self.store.missing_stores.update(&self.labels(), labels);
+    fn set_peer_facts(&self, peers: &BTreeMap<NodeName, ServiceFacts>) {
+        self.store.missing_stores.update(&self.backing.facts(), peers);
     }
 
     fn is_flushing(&self) -> bool {

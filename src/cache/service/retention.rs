@@ -24,7 +24,7 @@ use crate::cache::storage::snapshot;
 use crate::replica::ReplicatedChange;
 use crate::rpc::CallError;
 use crate::service::{Grant, ServiceError};
-use crate::types::{Capability, ErrorCode, PartitionId, Time, run_catching_panic};
+use crate::types::{PartitionId, Time, run_catching_panic};
 
 /// Period in which all replicas poll, one after another.
 const ROUND_DURATION: Duration = Duration::from_secs(1);
@@ -32,8 +32,6 @@ const ROUND_DURATION: Duration = Duration::from_secs(1);
 const ENTRIES_PER_ROUND_DURATION: u64 = 1_000_000;
 /// On a node that has not evicted yet, a replica whose owner has reported no reads pauses its polls for this long.
 const IDLE_DELAY: Duration = Duration::from_secs(5);
-/// Pause after an owner rejected a poll, as releases 0.1 and 0.2 do.
-const UNSUPPORTED_DELAY: Duration = Duration::from_secs(40);
 /// Bounds the traffic of a replica that is too small for everything that is read.
 const MAX_FETCHES_PER_POLL: usize = 8;
 const MAX_KEYS_PER_FETCH: usize = 256;
@@ -44,7 +42,6 @@ const RESEND_MAX_BYTES: usize = 1 << 20;
 #[derive(Clone, Copy, Default)]
 struct PollState {
     cursor: Option<ReadCursor>,
-    not_before: Time,
     idle_until: Time,
 }
 
@@ -76,9 +73,6 @@ pub(super) async fn run(store: &CacheStore, client: &CacheClient, replicas: impl
 
 async fn poll_if_due(store: &CacheStore, client: &CacheClient, id: PartitionId, state: &mut PollState) {
     let Some(partition) = store.partition(id) else { return };
-    if store.now() < state.not_before {
-        return;
-    }
 
     if store.now() < state.idle_until && store.memory().evicted == 0 {
         return;
@@ -88,9 +82,6 @@ async fn poll_if_due(store: &CacheStore, client: &CacheClient, id: PartitionId, 
         Ok((next, reads)) => {
             state.cursor = Some(next);
             state.idle_until = if reads == 0 { store.now() + IDLE_DELAY } else { Time::ZERO };
-        }
-        Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {
-            state.not_before = store.now() + UNSUPPORTED_DELAY;
         }
         Err(error) => tracing::debug!(partition = %id, %error, "cannot ask a partition's owner for its reads"),
     }
@@ -166,9 +157,7 @@ pub(super) async fn fetch_evicted(
 ///
 /// Does nothing if no replica has ever polled, because then none is short of memory.
 pub(super) fn resend_newly_read(store: &CacheStore, grant: &Grant) {
-    // An older replica would give the entries new versions.
-    let log = grant.log().filter(|log| log.member_without(Capability::Renewals).is_none());
-    let (Some(log), Ok(partition)) = (log, store.owned(grant)) else { return };
+    let (Some(log), Ok(partition)) = (grant.log(), store.owned(grant)) else { return };
 
     let followers = log.copies().in_sync.saturating_sub(1);
     if followers == 0 {

@@ -572,18 +572,6 @@ fn records_last_a_minute_and_are_ordered_by_version() {
 }
 
 #[tokio::test]
-async fn a_retry_is_recognised_if_its_first_attempt_was_sent_in_the_form_for_release_0_1() {
-    let (node, grant, _) = owner(1).await;
-    let add = |by: i64| Command::Add { by: by.into(), ttl_ms: None, new_ttl_ms: None };
-    node.send_with_id(&grant, &add(5).legacy_equivalent().unwrap(), first_attempt(&node, 1)).await.unwrap();
-    node.send_with_id(&grant, &add(5), retry_of(&node, 1)).await.unwrap();
-    assert_eq!(node.send_with_id(&grant, &add(6), retry_of(&node, 1)).await.unwrap_err().code, "request_id_reused");
-
-    let response = node.send_with_id(&grant, &INCR, first_attempt(&node, 2)).await.unwrap();
-    assert!(matches!(decode(&response).unwrap(), CacheResponse::Incremented { value: 6, .. }));
-}
-
-#[tokio::test]
 async fn a_callers_id_outlasts_any_number_of_generated_ones() {
     let (node, grant, _) = owner(1).await;
     let first = node.send_with_id(&grant, &INCR, first_attempt(&node, 1)).await.unwrap();

@@ -158,38 +158,6 @@ async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
 }
 
 #[tokio::test]
-async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
-    #[derive(Debug)]
-    struct OutdatedMemberLog;
-    impl crate::service::ChangeLog for OutdatedMemberLog {
-        fn append(&self, _: crate::replica::ReplicatedChange) {}
-        fn copies(&self) -> crate::service::ReplicationState {
-            crate::service::ReplicationState::ONE
-        }
-        fn committed(
-            &self,
-            _: Version,
-        ) -> futures::future::BoxFuture<'static, Result<crate::service::ReplicationState, crate::service::NotCommitted>>
-        {
-            Box::pin(std::future::ready(Ok(crate::service::ReplicationState::ONE)))
-        }
-        fn outdated(&self) -> Option<NodeName> {
-            NodeName::new("node-2").ok()
-        }
-    }
-
-    let (node, grant) = node().owning(grant(0, 1).with_log(Arc::new(OutdatedMemberLog))).await;
-
-    for (key, command) in [(&b"k"[..], tagged(b"1", b"\x1ftag")), (b"", Command::Invalidate(Selector::All))] {
-        let rejected = node.native(&grant, key, &command).await.unwrap_err();
-        assert!(rejected.code == "unavailable" && rejected.message.contains("upgrade 'node-2'"), "{rejected}");
-    }
-
-    node.set(&grant, b"k", b"1", None).await;
-    assert_eq!(node.count(&grant, Selector::All).await, 1);
-}
-
-#[tokio::test]
 async fn merge_keeps_the_tags_of_json_that_was_stored_as_a_form() {
     let (node, grant) = node().owning(grant(0, 1)).await;
     node.native(&grant, b"cart", &tagged(br#"{"a":1}"#, b"application/x-www-form-urlencoded\x1fshop")).await.unwrap();

@@ -96,8 +96,8 @@ async fn keys_to_skip(args: &RestoreArgs) -> Result<DatabaseKeys, CliError> {
         return Ok(DatabaseKeys::default());
     }
 
-    let labels = args.client.admin().await?.service_labels().await?;
-    Ok(DatabaseKeys::from_labels(&labels))
+    let stores = args.client.admin().await?.stores().await?;
+    Ok(DatabaseKeys::new(stores))
 }
 
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {

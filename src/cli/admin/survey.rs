@@ -22,7 +22,7 @@ use crate::health::{
 };
 use crate::http::front::queries;
 use crate::state::storage_of;
-use crate::types::{Capability, CollectByInsertion, Consistency, NodeName, ReplicationSettings};
+use crate::types::{CollectByInsertion, Consistency, NodeName, ReplicationSettings};
 
 /// How long to watch lease renewals when no owner responds. A node is suspect after half a lease without a renewal, so
 /// this suffices for leases of up to twice this duration.
@@ -186,11 +186,9 @@ impl RingSurvey {
         let suspects = self.names(|node| node.state == NodeState::Suspect);
 
         let mut nodes = BTreeMap::new();
-        let mut older_nodes = Vec::new();
 
         for (node, facts) in &self.members {
-            older_nodes.extend((!facts.has(Capability::DiskRecovery)).then_some(node));
-            nodes.insert(node, storage_of(&facts.service_labels, facts.has_write_ahead_log)?);
+            nodes.insert(node, storage_of(&facts.service, facts.has_write_ahead_log)?);
         }
 
         let count_replicas = |partition: &PartitionOverview| match self.is_served(partition) {
@@ -201,7 +199,6 @@ impl RingSurvey {
         let evidence = DurabilityEvidence {
             ring: &self.overview.ring,
             nodes,
-            older_nodes,
             settings: ReplicationSettings { replicas, consistency, on_loss },
             fewest_replicas: self.overview.partitions.iter().map(count_replicas).min()?,
             alerts: &self.health.alerts,

@@ -48,10 +48,8 @@ impl<'a> StateTarget<'a> {
         let keeps_ids = connection.query_all(|partition| state.begin_import(partition, &plan)).await?;
 
         if keeps_ids.contains(&false) {
-            let has_ids = plan.file.origin.is_some();
-            let cause = if has_ids { "a node runs release 0.5 or earlier" } else { "the file has no turn IDs" };
-            let _ =
-                writeln!(io::stderr(), "nats-ring: {cause}, so the turns since the export may publish under new IDs");
+            let warning = "the file has no turn IDs, so the turns since the export may publish under new IDs";
+            let _ = writeln!(io::stderr(), "nats-ring: {warning}");
         }
 
         Ok(Self { connection, state, overwrite, plan })

@@ -153,7 +153,9 @@ impl From<ConsumerError> for CliError {
 impl From<NodeError> for CliError {
     fn from(error: NodeError) -> Self {
         let code = match &error {
-            NodeError::Meta(MetaError::Disagrees { .. } | MetaError::Unreadable(_)) => Code::RingDisagrees,
+            NodeError::Meta(MetaError::Disagrees { .. } | MetaError::OldMember { .. } | MetaError::Unreadable(_)) => {
+                Code::RingDisagrees
+            }
             NodeError::Meta(MetaError::Store(_) | MetaError::Refused(_)) => Code::Nats,
             NodeError::NameLive { .. } => Code::NameLive,
             NodeError::DrainIncomplete => Code::DrainIncomplete,

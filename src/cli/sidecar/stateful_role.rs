@@ -74,7 +74,7 @@ impl StatefulRole {
         let state = StateSettings {
             memory_bytes: config.memory_bytes,
             forward_headers: passthrough.caller_headers.clone(),
-            settings_label: Some(passthrough.label()),
+            settings_hash: Some(passthrough.settings_hash()),
             ..state
         };
         let (ring, service) = match sidecar.consume {

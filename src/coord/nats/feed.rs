@@ -143,6 +143,7 @@ pub(super) fn filters(scope: &WatchScope) -> Vec<String> {
         WatchScope::Leases(nodes) if nodes.len() <= SINGLE_LEASES_MAX => {
             nodes.iter().map(|node| format!("lease.{node}")).collect()
         }
+        WatchScope::Members => to_strings(&["member.*"]),
         WatchScope::AllLeases | WatchScope::Leases(_) => to_strings(&["lease.*"]),
     }
 }

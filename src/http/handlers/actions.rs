@@ -31,7 +31,7 @@ use crate::http::protocol::headers::{
 };
 use crate::http::protocol::parameters::{parameter, reject_unsupported, seconds_parameter, ttl, value};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
-use crate::rpc::{CallError, Reply};
+use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
 
 /// Commands that GET, HEAD, PUT and DELETE already cover, and that therefore are not actions.
@@ -92,11 +92,8 @@ pub(super) async fn run_action(
         condition,
     })?;
     if command == Command::Inspect {
-        match cache.run(key.clone(), &Command::InspectWithTags).await {
-            // An owner of an earlier release knows only the command without tags.
-            Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {}
-            reply => return to_response(&Command::InspectWithTags, &reply?),
-        }
+        let reply = cache.run(key, &Command::InspectWithTags).await?;
+        return to_response(&Command::InspectWithTags, &reply);
     }
     if let Command::Merge { value, .. } = command
         && request_type.as_str() != MERGE_PATCH

@@ -28,7 +28,7 @@ use crate::node::Ring;
 use crate::rpc::Rejection;
 use crate::service::{Service, ServiceError};
 use crate::sidecar::Passthrough;
-use crate::state::{self, FULL_REPLIES, FullReply, InternalOperation, StateClient, StateService};
+use crate::state::{self, FullReply, InternalOperation, StateClient, StateService};
 use crate::types::{AdmissionBudget, ErrorCode, RequestId, RingName};
 
 pub(in crate::http) const STATE_PREFIX: &str = "/v1/state/";
@@ -76,12 +76,11 @@ impl StatefulState {
         }
     }
 
-    /// The operation with the parameter that it needs. An owner of release 0.4 rejects that, and does not execute it.
+    /// The operation with the parameter that it needs.
     pub(super) fn routed_operation<'a>(&self, operation: &'a str, headers: &HeaderMap) -> Cow<'a, str> {
         let headers = self.passthrough.select_caller_headers(headers);
-        let takes_full_reply = self.passthrough.has_response_head() && !self.ring.any_member_lacks(FULL_REPLIES);
 
-        if takes_full_reply || !headers.is_empty() {
+        if self.passthrough.has_response_head() || !headers.is_empty() {
             state::with_headers(operation, &headers).into()
         } else {
             operation.into()

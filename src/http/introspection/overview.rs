@@ -14,7 +14,7 @@ use crate::health::{
 use crate::http::protocol::rights::{Principal, Rights};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
 use crate::state::storage_of;
-use crate::types::{Capability, Epoch, NodeName, PartitionId, ReplicationSettings, SharedSort};
+use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings, SharedSort};
 
 const HOT_KEYS_MAX: usize = 10;
 /// Replaces a description that may quote any key.
@@ -203,19 +203,16 @@ fn has_gone(member: &MemberStatus) -> bool {
 /// `None` unless the ring is stateful.
 fn durability_of(ring: &Ring, status: &Status, alerts: &[Alert]) -> Option<Durability> {
     let mut nodes = BTreeMap::new();
-    let mut older_nodes = Vec::new();
 
     for member in status.members.iter().filter(|member| !has_gone(member)) {
         let facts = ring.facts_of(&member.node)?;
-        older_nodes.extend((!facts.has(Capability::DiskRecovery)).then_some(&member.node));
-        nodes.insert(&member.node, storage_of(&facts.service_labels, facts.has_write_ahead_log)?);
+        nodes.insert(&member.node, storage_of(&facts.service, facts.has_write_ahead_log)?);
     }
 
     let count_replicas = |partition| if status.is_served(partition) { partition.replicas.len() } else { 0 };
     let fewest_replicas = status.partitions.iter().map(count_replicas).min()?;
 
-    DurabilityEvidence { ring: &status.ring, nodes, older_nodes, settings: status.rules, fewest_replicas, alerts }
-        .durability()
+    DurabilityEvidence { ring: &status.ring, nodes, settings: status.rules, fewest_replicas, alerts }.durability()
 }
 
 fn hide_details(alerts: &mut [Alert], members: &mut [ReportingMember<'_>]) {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::coord::MemberMemory;
 use crate::node::base::catch_panic_sync;
-use crate::node::membership::SharedMachine;
 use crate::service::Service;
 use crate::types::{PartitionId, Time};
 
@@ -44,21 +43,18 @@ impl MemoryTracker {
     }
 
     /// Returns whether the announcement has changed.
-    pub(super) fn poll(&mut self, now: Time, service: &dyn Service, machine: &SharedMachine) -> bool {
+    pub(super) fn poll(&mut self, now: Time, service: &dyn Service) -> bool {
         if now < self.next_poll_at || !service.replicates() {
             return false;
         }
 
         self.next_poll_at = now + POLL_INTERVAL;
-        let mut observed = catch_panic_sync(|| observe(service)).unwrap_or_default();
-        observed.limit_bytes = observed.limit_bytes.and_then(|bytes| machine.lock().limit_to_announce(bytes));
+        let observed = catch_panic_sync(|| observe(service)).unwrap_or_default();
 
         let has_worsened = observed.has_incomplete_replica && !self.announced.has_incomplete_replica
             || observed.is_full && !self.announced.is_full;
 
-        let is_urgent = has_worsened || observed.limit_bytes != self.announced.limit_bytes;
-
-        if observed != self.announced && !is_urgent && now.since(self.confirmed_at) < RECOVERY_DELAY {
+        if observed != self.announced && !has_worsened && now.since(self.confirmed_at) < RECOVERY_DELAY {
             return false;
         }
 
@@ -75,5 +71,5 @@ fn observe(service: &dyn Service) -> MemberMemory {
         None => (memory.evicted > 0, false),
     };
 
-    MemberMemory { has_incomplete_replica, is_full, limit_bytes: Some(memory.bound_bytes) }
+    MemberMemory { has_incomplete_replica, is_full }
 }

@@ -174,7 +174,7 @@ impl NodePersistence {
             }
         }
 
-        if self.parts.service.exclusive_kind().is_some() {
+        if self.parts.service.builtin_hooks().exclusive_kind.is_some() {
             leases.ring = RingAtStart::from(read_records(&*self.parts.store, WatchScope::Ring).await?);
         }
 
@@ -303,7 +303,7 @@ impl NodePersistence {
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let meta = Meta { nonce, generation, partitions, key_hash };
         let highest_revision = agreed.position.get();
-        let exclusive_kind = self.parts.service.exclusive_kind().map(str::to_owned);
+        let exclusive_kind = self.parts.service.builtin_hooks().exclusive_kind.map(str::to_owned);
         let file = RingFile { meta, exclusive_kind, highest_revision, previous_membership, backup };
         let guard = Arc::clone(&self.ring_file_lock).lock_owned().await;
 

@@ -30,7 +30,7 @@ impl OperationsTracker {
 
     /// Reads the service's operations if that is due, and returns whether it was.
     pub(super) fn poll(&mut self, now: Time, service: &dyn Service) -> bool {
-        if self.next_poll_at.is_some_and(|at| now < at) || service.is_builtin() {
+        if self.next_poll_at.is_some_and(|at| now < at) || service.builtin_hooks().fast_path.is_some() {
             return false;
         }
 

@@ -21,7 +21,7 @@ use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas,
 use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::{NetworkStatus, Router};
 use crate::service::Gate;
-use crate::types::{Capability, Incarnation, NodeId, Time};
+use crate::types::{Incarnation, NodeId, Time};
 
 /// Backoff range for retrying an unusable store.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -376,20 +376,18 @@ impl NodeRunner {
 
     fn facts(&self, carried: &CarriedState) -> MemberFacts {
         let service = &self.parts.service;
-        let mut facts = MemberFacts::of_this_build();
-        facts.service_labels = service.labels();
-        facts.has_write_ahead_log = self.persistence.wal().is_some();
-
+        let hooks = service.builtin_hooks();
         let has_memory_limit = catch_panic_sync(|| service.memory()).unwrap_or_default().is_some();
-        if !has_memory_limit || service.builtin_hooks().memory.is_none() {
-            facts.capabilities.remove(&Capability::Refills);
-        }
 
-        if service.exclusive_kind().is_some() {
+        let mut facts = MemberFacts::of_release(env!("CARGO_PKG_VERSION"));
+        facts.service = hooks.facts();
+        facts.has_write_ahead_log = self.persistence.wal().is_some();
+        facts.takes_refills = has_memory_limit && hooks.memory.is_some();
+
+        if hooks.exclusive_kind.is_some() {
+            facts.recovers_disks = true;
             facts.first_start = carried.first_start;
             facts.was_forgotten = carried.was_forgotten;
-        } else {
-            facts.capabilities.remove(&Capability::DiskRecovery);
         }
 
         facts
@@ -418,7 +416,7 @@ impl NodeRunner {
                 zone: parts.zone.clone(),
                 weight: parts.weight,
                 http: parts.http.clone(),
-                version: facts.encode(),
+                facts: facts.clone(),
                 replicates: parts.service.replicates(),
                 former: carried.previous_membership.clone(),
             },

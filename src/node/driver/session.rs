@@ -37,7 +37,7 @@ use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts, own_operations};
 use crate::rpc::{NetworkStatus, Router, subject};
 use crate::service::Gate;
-use crate::types::{Capability, NodeId, Throttle, Time};
+use crate::types::{NodeId, Throttle, Time};
 
 /// Capacity of the input channel. Senders wait when it is full.
 const INPUT_CAPACITY: usize = 4096;
@@ -213,7 +213,7 @@ impl Session {
         let rejoin = &self.parts.returning;
         let should_retain = match outcome {
             // A claim may list an evicted node as eligible, and so rely on its files.
-            IncarnationOutcome::Evicted if self.wal.is_some() && self.facts.has(Capability::DiskRecovery) => true,
+            IncarnationOutcome::Evicted if self.wal.is_some() && self.facts.recovers_disks => true,
             IncarnationOutcome::Evicted => !rejoin.delay.is_zero(),
             // `keep` is the data directory, where the replicas will be saved.
             IncarnationOutcome::Left | IncarnationOutcome::DrainIncomplete => {
@@ -419,7 +419,7 @@ impl SessionLoop {
     fn follow_memory(&mut self) {
         let parts = &self.session.parts;
 
-        if self.memory.poll(parts.clock.now(), &*parts.service, &self.machine) {
+        if self.memory.poll(parts.clock.now(), &*parts.service) {
             self.announce_facts();
         }
     }

@@ -22,7 +22,7 @@ use crate::health::{DEGRADED_ABOVE, Meter};
 use crate::journal::Journal;
 use crate::node::base::{FullSyncLimits, InitialRingSettings, NodeParts, RejoinSettings};
 use crate::node::driver::NodeError;
-use crate::node::membership::{MetaError, stream_check};
+use crate::node::membership::{MetaError, old_members, stream_check};
 use crate::node::persistence::check_writable;
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
@@ -352,6 +352,9 @@ impl NodeBuilder {
             queries: self.queries,
             observer,
         };
+
+        let check_members = || async { Ok(old_members::ensure_none_runs(&*parts.store).await?) };
+        retry_until(deadline, check_members).await?;
 
         let network = NodeNetwork::new(nats.clone());
         let start = || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval, Some(network.clone()));

@@ -29,7 +29,6 @@ use crate::node::handoff::HookFailures;
 use crate::ring::io::Input;
 use crate::ring::{Event, MachineReport};
 use crate::rpc::{Bus, Message, subject};
-use crate::service::SETTINGS_LABEL;
 use crate::types::{NodeName, Time};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -410,13 +409,11 @@ fn member_names(report: &MachineReport, is_own_name_reused: bool) -> MemberNames
 
 /// A node that `is_active`, and announces other settings than this one.
 fn find_other_settings(ring: &Ring, is_active: impl Fn(&NodeName) -> bool) -> Option<NodeName> {
-    let own_labels = catch_panic_sync(|| ring.inner.parts.service.labels()).unwrap_or_default();
-    let own = own_labels.iter().find(|label| label.starts_with(SETTINGS_LABEL))?;
+    let own_hash = ring.inner.parts.service.builtin_hooks().facts().settings_hash?;
+    let peers = ring.shared_machine()?.lock().peer_services()?;
+    let mut others = peers.into_iter().filter(|(_, facts)| facts.settings_hash.is_some_and(|hash| hash != own_hash));
 
-    let peer_labels = ring.shared_machine()?.lock().peer_labels()?;
-    let mut others = peer_labels.into_iter().filter(|(label, _)| label.starts_with(SETTINGS_LABEL) && label != own);
-
-    others.find_map(|(_, node)| is_active(&node).then_some(node))
+    others.find_map(|(node, _)| is_active(&node).then_some(node))
 }
 
 /// Adds the node's statistics to the journal, if it writes one.

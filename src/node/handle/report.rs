@@ -263,7 +263,7 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
         zone: member.member.zone.clone(),
         weight: member.member.weight,
         http: member.member.http.clone(),
-        version: member.member.release().to_owned(),
+        version: member.member.facts.release.clone(),
         owned: member.owned,
         coordinator: member.coordinator,
     }

@@ -166,7 +166,7 @@ impl Ring {
         let (ended_sender, ended) = watch::channel(None);
         let queries = Arc::new(QueryContext::default());
         let withdrawal = Withdrawal::default();
-        let identity = RingIdentity::new(shape.clone(), parts.service.exclusive_kind());
+        let identity = RingIdentity::new(shape.clone(), parts.service.builtin_hooks().exclusive_kind);
         let identity_task =
             parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone(), view.clone()));
 
@@ -343,7 +343,9 @@ impl Ring {
     /// with one name are detected.
     pub(super) async fn announce(&self) {
         let RingInner { parts, shape, .. } = &*self.inner;
-        RingIdentity::new(shape.clone(), parts.service.exclusive_kind()).announce(&*parts.bus, &parts.ring).await;
+        RingIdentity::new(shape.clone(), parts.service.builtin_hooks().exclusive_kind)
+            .announce(&*parts.bus, &parts.ring)
+            .await;
     }
 
     /// The node's current or last incarnation, or `None` before its first lease. It identifies the lease that a
@@ -505,25 +507,6 @@ impl Ring {
 
         machine.defer(crate::ring::StaleRecords::deleted(&stale));
         stale
-    }
-
-    /// Whether the key's owner announces a [label](crate::Service::labels). `None` if the owner is not known.
-    #[cfg(feature = "cli")]
-    pub(crate) fn owner_announces(&self, key: &[u8], label: &str) -> Option<bool> {
-        let owner = self.node_for(key)?;
-
-        self.shared_machine()?.lock().announces(&owner, label)
-    }
-
-    /// Whether a member is known to lack a [label](crate::Service::labels). A node that is starting knows no members,
-    /// and must not treat its first calls as those of an older release.
-    pub(crate) fn any_member_lacks(&self, label: &str) -> bool {
-        self.member_without_label(label).is_some()
-    }
-
-    /// Like `any_member_lacks`, with the name of such a member.
-    pub(crate) fn member_without_label(&self, label: &str) -> Option<NodeName> {
-        self.shared_machine()?.lock().member_without_label(label).cloned()
     }
 
     /// The facts that a member announces.

@@ -32,8 +32,7 @@ const HEADER_MAX_BYTES: usize = 1024;
 /// faster.
 const MAX_CHUNK_BYTES: usize = 1024 * 1024;
 
-/// The payload of an offer whose sender keeps its state for as long as the target's claim lists it. Releases up to 0.2
-/// send no payload, and ignore one.
+/// The payload of an offer whose sender keeps its state for as long as the target's claim lists it.
 pub(in crate::node) const KEEPS_STATE: &[u8] = &[1];
 
 /// Summary of a completed transfer.

@@ -95,8 +95,10 @@ impl CallHandler for Ingress {
     fn prefetch<'m>(&self, calls: impl Iterator<Item = ReceivedCall<'m>>) {
         let mut keys =
             calls.filter(|call| call.bundled.is_some()).filter_map(|call| upcoming_key(call.envelope)).peekable();
-        if keys.peek().is_some() {
-            self.service.prefetch_keys(&mut keys);
+        if keys.peek().is_some()
+            && let Some(hooks) = self.service.builtin_hooks().fast_path
+        {
+            hooks.prefetch_keys(&mut keys);
         }
     }
 

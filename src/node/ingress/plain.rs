@@ -285,7 +285,8 @@ impl Ingress {
         let mut request = Request { operation, key, payload, form: Form::Plain, remaining, once: dedup };
 
         if !message.headers.is_empty()
-            && let Some(operation) = self.service.plain_operation(&request, &message.headers)
+            && let Some(hooks) = self.service.builtin_hooks().plain_headers
+            && let Some(operation) = hooks.plain_operation(&request, &message.headers)
         {
             request.operation = operation;
         }

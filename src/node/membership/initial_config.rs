@@ -62,7 +62,7 @@ fn risks(parts: &NodeParts, ring_settings: &ReplicationSettings) -> Vec<String> 
     }
 
     // Only stateful workers have a ring to themselves.
-    let has_state = parts.service.exclusive_kind().is_some();
+    let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
     if has_state && ring_settings.consistency == Consistency::Eventual && parts.created_with.consistency.is_none() {
         let command = parts.ring.command("consistency quorum");
         risks.push(format!(

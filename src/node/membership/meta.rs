@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use super::{identity, initial_config, replaced_ring};
 use crate::coord::{
-    CasError, GenerationStart, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Revision, RingConfig,
-    StoreIdentity, WatchScope, exclusive_kind_in, read_leases, read_meta_value, read_records,
+    CasError, GenerationStart, Key, Lease, LeaseState, Meta, OLDEST_PEER_RELEASE, Position, ReadMetaError, Revision,
+    RingConfig, StoreIdentity, WatchScope, exclusive_kind_in, read_leases, read_meta_value, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, last_ring};
 use crate::types::guard::{self, Guard};
-use crate::types::{Generation, NodeId, Time};
+use crate::types::{Generation, NodeId, NodeName, Time};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -61,6 +61,19 @@ pub enum MetaError {
         node: String,
         /// How to fix the mismatch.
         hint: &'static str,
+    },
+    /// A running member's release is too old to share a ring with this one.
+    #[error(
+        "node '{node}' runs release {release}, which cannot share a ring with this release: first upgrade all nodes \
+         to {major}.{minor}, or stop all of them",
+        major = OLDEST_PEER_RELEASE.0,
+        minor = OLDEST_PEER_RELEASE.1
+    )]
+    OldMember {
+        /// The member.
+        node: NodeName,
+        /// Its version.
+        release: String,
     },
     /// This release cannot read the ring's `meta` record.
     #[error("{0}")]
@@ -227,7 +240,7 @@ async fn agree_voiding(
         // retry early, unless records must be voided, which needs the acknowledgement.
         let timeout = if stored.is_some() && !has_void_records { parts.timing.beat().min(TIMEOUT) } else { TIMEOUT };
         let expected = stored.map_or(Revision::NONE, |(revision, ..)| revision);
-        let value = replaced_ring::encode_meta(&proposed, parts.service.exclusive_kind(), start, voided);
+        let value = replaced_ring::encode_meta(&proposed, parts.service.builtin_hooks().exclusive_kind, start, voided);
         match store.cas(&Key::Meta.text(), expected, value, timeout).await {
             // Always read `meta` back, because another node may have written first.
             Ok(_) => replaced_ring::void(store, replaced_records).await,
@@ -336,7 +349,7 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
 
 /// Checks that this node's service has the ring's exclusive kind, or that neither has one.
 fn check_kind(parts: &NodeParts, ring_kind: Option<&str>, hint: &'static str) -> Result<(), MetaError> {
-    let node_kind = parts.service.exclusive_kind();
+    let node_kind = parts.service.builtin_hooks().exclusive_kind;
     if ring_kind == node_kind {
         return Ok(());
     }

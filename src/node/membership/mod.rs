@@ -8,6 +8,7 @@ pub(super) mod gc;
 mod identity;
 pub(super) mod initial_config;
 pub(super) mod meta;
+pub(super) mod old_members;
 pub(super) mod own_lease;
 pub(super) mod owner_syncs;
 mod publisher;

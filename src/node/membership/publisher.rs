@@ -21,7 +21,7 @@ use crate::ring::{PartitionWait, Wait, WaitReport};
 use crate::rpc::{Loss, LossEnd, RouteTable};
 use crate::service::Gate;
 use crate::service::Service;
-use crate::types::{Capability, CollectByInsertion, NodeName, PartitionId, Time};
+use crate::types::{CollectByInsertion, NodeName, PartitionId, ServiceFacts, Time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -36,7 +36,7 @@ pub(in crate::node) struct StatePublisher {
     awaits_second_node: bool,
     drain: DrainProgress,
     transfers: TransferActivity,
-    peer_labels: Option<BTreeMap<String, NodeName>>,
+    peer_services: Option<BTreeMap<NodeName, ServiceFacts>>,
     gates: watch::Receiver<Arc<Gate>>,
 }
 
@@ -50,7 +50,7 @@ impl StatePublisher {
             awaits_second_node: false,
             drain: DrainProgress::default(),
             transfers: TransferActivity::default(),
-            peer_labels: None,
+            peer_services: None,
             gates,
         }
     }
@@ -68,9 +68,9 @@ impl StatePublisher {
         replicas: Option<&ReplicaManager>,
         service: &dyn Service,
     ) {
-        // The first labels cannot wait for the interval, in which the node may begin to serve.
-        if self.peer_labels.is_none() {
-            self.publish_labels(machine, service);
+        // The first facts of the peers cannot wait for the interval, in which the node may begin to serve.
+        if self.peer_services.is_none() {
+            self.publish_peers(machine, service);
         }
 
         if now < self.next_poll_at {
@@ -80,7 +80,7 @@ impl StatePublisher {
 
         let version = machine.lock().membership_version();
         if self.membership_version.replace(version) != Some(version) {
-            self.publish_labels(machine, service);
+            self.publish_peers(machine, service);
             self.max_suspension = machine.lock().max_suspension();
         }
 
@@ -94,7 +94,6 @@ impl StatePublisher {
                 replicas.prune_restored(&machine);
                 replicas.confirm_fallbacks(&machine);
                 replicas.facts().refresh(&machine);
-                table.set_inbox_relay(replicas.facts().member_without(Capability::InboxRelay).is_none());
             }
 
             table.set_read_preference(machine.read_from());
@@ -103,7 +102,7 @@ impl StatePublisher {
         if let Some(replicas) = replicas {
             self.extend_drain_on_progress(now, machine, replicas);
         }
-        if service.is_flushing() {
+        if service.builtin_hooks().membership.is_some_and(|hooks| hooks.is_flushing()) {
             machine.defer(Input::DrainProgress(now));
             machine.defer(Input::Flushing);
         }
@@ -127,13 +126,17 @@ impl StatePublisher {
         }
     }
 
-    fn publish_labels(&mut self, machine: &SharedMachine, service: &dyn Service) {
-        let Some(labels) = machine.lock().peer_labels() else { return };
-
-        if self.peer_labels.as_ref() != Some(&labels) {
-            service.set_peer_labels(&labels);
-            self.peer_labels = Some(labels);
+    fn publish_peers(&mut self, machine: &SharedMachine, service: &dyn Service) {
+        let Some(peers) = machine.lock().peer_services() else { return };
+        if self.peer_services.as_ref() == Some(&peers) {
+            return;
         }
+
+        if let Some(hooks) = service.builtin_hooks().membership {
+            hooks.set_peer_facts(&peers);
+        }
+
+        self.peer_services = Some(peers);
     }
 
     fn extend_drain_on_progress(&mut self, now: Time, machine: &SharedMachine, replicas: &ReplicaManager) {
@@ -196,7 +199,7 @@ mod tests {
             zone: None,
             weight: 1,
             http: None,
-            version: "0".to_owned(),
+            facts: crate::coord::MemberFacts::default(),
             replicates: true,
             former: None,
         };

@@ -103,7 +103,7 @@ pub(in crate::node) fn load(
     let is_from_earlier_boot = !state.rebooted.is_empty();
 
     // A cache's entries may expire early or late.
-    let has_state = parts.service.exclusive_kind().is_some();
+    let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
     state.rebooted.retain(|partition| has_state && state.followers.contains_key(partition));
 
     let wal = if options.wal_enabled {

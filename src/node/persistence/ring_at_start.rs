@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::coord::{Key, Member, MemberFacts, Record, RingConfig, Update};
+use crate::coord::{Key, Member, Record, RingConfig, Update};
 use crate::ring::MetadataBackup;
-use crate::types::{Capability, NodeId, NodeName};
+use crate::types::{NodeId, NodeName};
 
 /// The default stands for a cache.
 #[derive(Debug, Default)]
@@ -31,12 +31,12 @@ impl From<Vec<Update>> for RingAtStart {
 }
 
 impl RingAtStart {
-    /// Whether a takeover compares the files of two nodes, so that old ones do no harm.
+    /// Whether a takeover compares the files of two nodes, so that old ones do no harm. A stopped member of a
+    /// release before 0.8 has left files for which that does not hold.
     pub(in crate::node) fn compares_files(&self) -> bool {
-        let is_capable = |member: &Member| MemberFacts::of(member).has(Capability::DiskRecovery);
         let mut members = self.members.values().filter(|member| !member.is_forgotten());
 
-        self.config.as_ref().is_some_and(needs_second_replica) && members.all(is_capable)
+        self.config.as_ref().is_some_and(needs_second_replica) && members.all(|member| member.facts.recovers_disks)
     }
 
     pub(in crate::node) fn is_forgotten(&self, node: &NodeName) -> bool {
@@ -58,7 +58,7 @@ impl RingAtStart {
         match member.incarnation.start.saturating_sub(id.incarnation.start) {
             0 => member.is_forgotten(),
             1 => {
-                let was_forgotten = member.is_forgotten() || MemberFacts::of(member).was_forgotten;
+                let was_forgotten = member.is_forgotten() || member.facts.was_forgotten;
                 was_forgotten || !member.incarnation.continues(&id.incarnation)
             }
             // Nothing is known about the incarnations in between.

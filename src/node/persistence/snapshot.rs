@@ -374,7 +374,9 @@ impl SnapshotReader<'_> {
             return Err(FileError::Corrupt("checksum mismatch"));
         }
 
-        self.service.note_loaded(partition, head.at);
+        if let Some(hooks) = self.service.builtin_hooks().persistence {
+            hooks.note_loaded(partition, head.at);
+        }
 
         let follower = Follower::restored(head.promised, head.at, self.bounds);
         Ok(LoadedSnapshot {

@@ -37,7 +37,8 @@ pub(super) async fn save_periodically(dir: &Arc<DataDir>, parts: &Arc<NodeParts>
 /// Returns how long the service took to make the record. Blocks.
 fn save(dir: &DataDir, parts: &NodeParts) -> Duration {
     let started_at = parts.clock.now();
-    let Some(record) = parts.service.usage_record() else { return Duration::ZERO };
+    let hooks = parts.service.builtin_hooks().persistence;
+    let Some(record) = hooks.and_then(|hooks| hooks.usage_record()) else { return Duration::ZERO };
     let took = parts.clock.now().since(started_at);
 
     if let Err(error) = replace(dir, &record) {
@@ -58,10 +59,12 @@ fn replace(dir: &DataDir, record: &[u8]) -> io::Result<()> {
 
 /// Runs `replay` while the service has the saved record, or an empty one. Blocks.
 pub(super) fn recalling<T>(dir: &DataDir, service: &dyn Service, replay: impl FnOnce() -> T) -> T {
+    let Some(hooks) = service.builtin_hooks().persistence else { return replay() };
+
     let record = std::fs::read(path(dir)).unwrap_or_default();
-    service.recall_usage(Some(&record));
+    hooks.recall_usage(Some(&record));
 
     let replayed = replay();
-    service.recall_usage(None);
+    hooks.recall_usage(None);
     replayed
 }

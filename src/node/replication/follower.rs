@@ -50,11 +50,13 @@ impl ReplicaManager {
         &self,
         appends: Vec<(PartitionId, ReplicationRequest)>,
     ) -> Vec<ReplicationResponse> {
-        self.service.prefetch_changes(
-            &mut appends
+        if let Some(hooks) = self.service.builtin_hooks().fast_path {
+            let mut bodies = appends
                 .iter()
-                .flat_map(|(partition, request)| changes_in(request).iter().map(|change| (*partition, &*change.body))),
-        );
+                .flat_map(|(partition, request)| changes_in(request).iter().map(|change| (*partition, &*change.body)));
+
+            hooks.prefetch_changes(&mut bodies);
+        }
 
         appends.into_iter().map(|(partition, request)| self.respond(partition, request)).collect()
     }

@@ -123,7 +123,7 @@ impl ReplicaManager {
             ring: parts.ring.clone(),
             bus: Arc::clone(&parts.bus),
             service: Arc::clone(&parts.service),
-            has_state: parts.service.exclusive_kind().is_some(),
+            has_state: parts.service.builtin_hooks().exclusive_kind.is_some(),
             clock: Arc::clone(&parts.clock),
             inputs,
             events,
@@ -139,7 +139,7 @@ impl ReplicaManager {
         });
 
         let facts = Arc::<RingFacts>::default();
-        Replicator::spawn(Arc::clone(&context), &supervisor, Arc::clone(&facts), bounds.batch_max_bytes);
+        Replicator::spawn(Arc::clone(&context), &supervisor, bounds.batch_max_bytes);
 
         let disk_syncs = wal
             .clone()

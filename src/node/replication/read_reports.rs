@@ -13,7 +13,7 @@ use super::manager::ReplicaManager;
 use crate::node::base::{Supervisor, catch_panic_sync};
 use crate::rpc::{CallOptions, READ_TIMEOUT, Resend, Router};
 use crate::service::Request;
-use crate::types::{Capability, PartitionId};
+use crate::types::PartitionId;
 
 /// Maximum pending reports of one kind. Beyond it, a later read of the key is reported.
 const MAX_PENDING: usize = 4096;
@@ -36,17 +36,16 @@ impl ReadReports {
     /// Sends the reports that the service wants for a read that it has served.
     pub(super) fn report(&self, replicas: &ReplicaManager, partition: PartitionId, request: &Request) {
         let ReplicaManager { service, facts, supervisor, .. } = replicas;
+        let Some(hooks) = service.builtin_hooks().replica_reads else { return };
 
         if let Some(ttl) = facts.sliding_ttl()
             && let Ok(Some((operation, payload))) =
-                catch_panic_sync(|| service.renewal_after_read(partition, request, ttl))
+                catch_panic_sync(|| hooks.renewal_after_read(partition, request, ttl))
         {
             self.renewals.send(supervisor, &request.key, operation, payload);
         }
 
-        if let Ok(Some((operation, payload))) = catch_panic_sync(|| service.use_after_read(partition, request))
-            && facts.member_without(Capability::UseReports).is_none()
-        {
+        if let Ok(Some((operation, payload))) = catch_panic_sync(|| hooks.use_after_read(partition, request)) {
             self.uses.send(supervisor, &request.key, operation, payload);
         }
     }

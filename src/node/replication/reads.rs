@@ -101,7 +101,8 @@ impl LocalReplicaReader for ReplicaReads {
             return Err(unavailable("this node's replica is not in sync"));
         }
 
-        let is_due_for_refresh = || self.replicas.service.is_due_for_refresh(partition, &request.key);
+        let hooks = self.replicas.service.builtin_hooks().replica_reads;
+        let is_due_for_refresh = || hooks.is_some_and(|hooks| hooks.is_due_for_refresh(partition, &request.key));
         if reason == ReplicaReadReason::Preference && catch_panic_sync(is_due_for_refresh).unwrap_or(true) {
             return Err(unavailable("only the owner can refresh the key"));
         }

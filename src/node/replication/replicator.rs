@@ -17,7 +17,6 @@ use super::flow::link::{Link, split_into_messages};
 use super::flow::peers::{ReplicationLink, SLOW_ROUND_TRIP};
 use super::full_sync::full_sync;
 use super::leader::{LeaderHandle, LeaderStep};
-use super::ring_facts::RingFacts;
 use super::wire::append_bytes;
 use crate::node::base::{Supervisor, catch_panic};
 use crate::replica::{LeaderReport, ReplicationFailure, ReplicationRequest, ReplicationResponse, SendKind};
@@ -49,7 +48,6 @@ struct Exchange {
 pub(super) struct Replicator {
     context: Arc<ReplicationContext>,
     supervisor: Supervisor,
-    facts: Arc<RingFacts>,
     max_message_bytes: usize,
     /// Each leader, with the time of its next step if nothing happens earlier.
     leaders: BTreeMap<PartitionId, (Arc<LeaderHandle>, Option<Time>)>,
@@ -66,16 +64,10 @@ pub(super) struct Replicator {
 
 impl Replicator {
     /// Starts the task, which ends with the supervisor.
-    pub(super) fn spawn(
-        context: Arc<ReplicationContext>,
-        supervisor: &Supervisor,
-        facts: Arc<RingFacts>,
-        max_message_bytes: usize,
-    ) {
+    pub(super) fn spawn(context: Arc<ReplicationContext>, supervisor: &Supervisor, max_message_bytes: usize) {
         let replicator = Self {
             context: Arc::clone(&context),
             supervisor: supervisor.clone(),
-            facts,
             max_message_bytes,
             leaders: BTreeMap::new(),
             earliest_step: None,
@@ -252,9 +244,7 @@ impl Replicator {
 
             link.on_sent(now);
 
-            // Releases 0.1 and 0.2 take one append per message.
-            let max_bytes = if self.facts.takes_grouped_appends(peer) { self.max_message_bytes } else { 0 };
-            for appends in split_into_messages(round, max_bytes, |append| append.bytes) {
+            for appends in split_into_messages(round, self.max_message_bytes, |append| append.bytes) {
                 peer_link.begin_appends(total_bytes(&appends));
                 let exchange = exchange(Arc::clone(context), peer.clone(), Arc::clone(&peer_link), appends, now);
                 self.in_flight.push(exchange.boxed());

@@ -1,23 +1,19 @@
 //! Ring-wide settings and state that owned partitions read on each write. Updated from the ring state machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::ring::Machine;
-use crate::types::{Capability, Consistency, NodeId, NodeName};
+use crate::types::{Consistency, NodeId};
 
 /// A copy of ring-wide state that can be read without locking the state machine. `StatePublisher` refreshes it.
 #[derive(Debug, Default)]
 pub(in crate::node) struct RingFacts {
-    /// For each capability that the ring cannot use, a member that lacks it.
-    lacking: Mutex<BTreeMap<Capability, NodeName>>,
-    /// The members that take the appends of several partitions in one message.
-    grouping_peers: Mutex<BTreeSet<NodeId>>,
     members_without_log: Mutex<BTreeSet<NodeId>>,
-    /// The version of the membership from which the fields above were computed.
+    /// The version of the membership from which the lists of members were computed.
     membership_version: AtomicU64,
     /// The members of the plan.
     live_members: Mutex<Vec<NodeId>>,
@@ -43,26 +39,16 @@ impl RingFacts {
         let membership = machine.membership_version();
         if self.membership_version.swap(membership, Ordering::Relaxed) != membership {
             self.refresh_members(machine);
-            self.refresh_capabilities(machine);
+            *self.members_without_log.lock() = machine.members_without_log().collect();
         }
 
         let (default_ttl, is_sliding) = machine.default_ttl();
 
-        // A sliding TTL is marked by a tag.
-        self.is_sliding.store(is_sliding && self.member_without(Capability::Tags).is_none(), Ordering::Relaxed);
+        self.is_sliding.store(is_sliding, Ordering::Relaxed);
         *self.consistency.lock() = machine.consistency();
 
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
-    }
-
-    fn refresh_capabilities(&self, machine: &Machine) {
-        let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
-        let lacking = Capability::ALL.into_iter().filter_map(lacking_member).collect();
-        *self.lacking.lock() = lacking;
-
-        self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
-        *self.members_without_log.lock() = machine.members_without_log().collect();
     }
 
     /// Refreshes only what a takeover needs.
@@ -98,19 +84,6 @@ impl RingFacts {
 
     pub(super) fn consistency(&self) -> Consistency {
         *self.consistency.lock()
-    }
-
-    /// A member that lacks `capability`, if any.
-    pub(in crate::node) fn member_without(&self, capability: Capability) -> Option<NodeName> {
-        self.lacking.lock().get(&capability).cloned()
-    }
-
-    pub(super) fn set_grouping_peers(&self, peers: BTreeSet<NodeId>) {
-        *self.grouping_peers.lock() = peers;
-    }
-
-    pub(super) fn takes_grouped_appends(&self, peer: &NodeId) -> bool {
-        self.grouping_peers.lock().contains(peer)
     }
 
     pub(super) fn sliding_ttl(&self) -> Option<Duration> {

@@ -605,17 +605,15 @@ struct LinkFixture {
 type ReceivedAppends = (String, Vec<(u16, Version)>);
 
 impl LinkFixture {
-    async fn start(takes_groups: bool) -> Self {
+    async fn start() -> Self {
         let clock = Arc::new(ManualClock::default());
         let (reports, inputs) = mpsc::channel(8);
         let (mut node, network) = node_with(Arc::<PanickingService>::default(), clock.clone(), reports);
 
         node.slots.resize_with(3, || Mutex::new(ReplicaSlot::follows(Follower::new(Epoch::ZERO, node.bounds))));
-        node.facts.set_grouping_peers(takes_groups.then(|| id("other")).into_iter().collect());
 
         let context = Arc::clone(&node.context);
-        let facts = Arc::clone(&node.facts);
-        Replicator::spawn(context, &node.supervisor, facts, node.bounds.batch_max_bytes);
+        Replicator::spawn(context, &node.supervisor, node.bounds.batch_max_bytes);
 
         let peer = network.bus();
         let subject = Intent::Copy.at(&subject::node(&node.context.ring, &id("other")));
@@ -699,34 +697,32 @@ impl LinkFixture {
 
 #[tokio::test(start_paused = true)]
 async fn writes_made_while_a_message_is_in_flight_leave_together_when_it_is_acknowledged() {
-    for takes_groups in [true, false] {
-        let mut link = LinkFixture::start(takes_groups).await;
-        link.write(0, 1);
+    let mut link = LinkFixture::start().await;
+    link.write(0, 1);
 
-        let first = link.receive_one(&[(0, 1)]).await;
+    let first = link.receive_one(&[(0, 1)]).await;
 
-        for (partition, sequence) in [(1, 1), (2, 1), (0, 2), (1, 2)] {
-            link.write(partition, sequence);
-            assert_eq!(link.receive().await, []);
-        }
-
-        link.acknowledge(first).await;
-        let messages = link.receive().await;
-        assert_eq!(messages.len(), if takes_groups { 1 } else { 3 });
-        assert!(link.is_committed(0, 1) && !link.is_committed(0, 2) && !link.is_committed(2, 1));
-
-        for message in messages {
-            link.acknowledge(message).await;
-        }
-
+    for (partition, sequence) in [(1, 1), (2, 1), (0, 2), (1, 2)] {
+        link.write(partition, sequence);
         assert_eq!(link.receive().await, []);
-        assert!(link.is_committed(0, 2) && link.is_committed(1, 2) && link.is_committed(2, 1));
     }
+
+    link.acknowledge(first).await;
+    let messages = link.receive().await;
+    assert_eq!(messages.len(), 1);
+    assert!(link.is_committed(0, 1) && !link.is_committed(0, 2) && !link.is_committed(2, 1));
+
+    for message in messages {
+        link.acknowledge(message).await;
+    }
+
+    assert_eq!(link.receive().await, []);
+    assert!(link.is_committed(0, 2) && link.is_committed(1, 2) && link.is_committed(2, 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_message_or_a_rejected_append_does_not_stall_the_other_partitions() {
-    let mut link = LinkFixture::start(true).await;
+    let mut link = LinkFixture::start().await;
     link.write(0, 1);
 
     let _lost = link.receive_one(&[(0, 1)]).await;
@@ -746,7 +742,7 @@ async fn a_lost_message_or_a_rejected_append_does_not_stall_the_other_partitions
 
 #[tokio::test(start_paused = true)]
 async fn the_time_for_which_the_owner_was_frozen_does_not_count_as_a_followers_silence() {
-    let mut link = LinkFixture::start(true).await;
+    let mut link = LinkFixture::start().await;
     let leader = Arc::clone(&link.logs[0].0);
     let silent_after = link.node.bounds.silent_after;
     let in_sync = vec![id("me"), id("other")];
@@ -786,7 +782,7 @@ async fn the_log_budget_learns_that_a_follower_has_caught_up_however_little_it_l
 
 #[tokio::test(start_paused = true)]
 async fn a_late_message_is_sent_again_only_once_a_probe_has_overtaken_it() {
-    let mut link = LinkFixture::start(true).await;
+    let mut link = LinkFixture::start().await;
     let silent_after = link.node.bounds.silent_after;
     link.write(0, 1);
     let _lost = link.receive_one(&[(0, 1)]).await;

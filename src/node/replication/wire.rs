@@ -41,7 +41,7 @@ pub(in crate::node) enum ReplicationMessage {
     Recovery(RecoveryRequest),
 }
 
-/// A request to a member with `Capability::DiskRecovery`.
+/// A request to a member of a stateful ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) enum RecoveryRequest {
     /// Like `ReplicationRequest::Promise`, but the receiver loads its fallback if it has no other replica.
@@ -64,7 +64,7 @@ pub(super) enum RecoveryResponse {
     NotDone,
 }
 
-/// A message of a refill. It is not sent to a member that is known to lack `Capability::Refills`.
+/// A message of a refill. It is not sent to a member that is known to take no refills.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct RefillMessage {
     pub(super) partition: PartitionId,

@@ -111,7 +111,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::DrainProgress(at) => state.drain_progress_at = state.drain_progress_at.max(at),
         Input::Running(nodes) => shutdown::await_successors(state, nodes),
         Input::Withdraw(reason) => shutdown::withdraw(state, reason),
-        Input::Facts(facts) => state.identity.version = facts.encode(),
+        Input::Facts(facts) => state.identity.facts = facts,
         Input::Degraded(nodes) => planning::set_degraded(state, nodes),
         Input::FailingLogs(nodes) => replica_set::set_failing_logs(state, nodes),
         Input::UnableToServe(nodes) => planning::set_unable_to_serve(state, nodes),

@@ -18,7 +18,7 @@ use crate::ring::report::{
 };
 use crate::ring::settings::{Identity, PreviousMembership};
 use crate::ring::view::{Revisioned, View};
-use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
+use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, ServiceFacts, Time};
 
 impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
@@ -132,7 +132,7 @@ impl Machine {
         gc::next_round(&self.state, retention)
     }
 
-    /// All records that can safely be deleted. The coordinators of releases up to 0.3 delete them in one round.
+    /// All records that can safely be deleted.
     #[cfg(feature = "testing")]
     pub(crate) fn stale_records(&self, retention: Duration) -> Vec<gc::StaleRecords> {
         gc::find_stale(&self.state, retention)
@@ -260,24 +260,9 @@ impl Machine {
         self.state.view.config_in_force().read_from
     }
 
-    /// A member of the plan that lacks `capability`, or whose record has not been seen yet, if any.
-    pub(crate) fn member_without(&self, capability: Capability) -> Option<NodeName> {
-        let view = &self.state.view;
-        let plan = self.state.view.plan.as_ref()?;
-        let lacks_it = |node: &&NodeName| view.facts_of(node).is_none_or(|facts| !facts.has(capability));
-
-        plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
-    }
-
     /// Changes whenever the plan, a member's record or the holder of a lease does.
     pub(crate) fn membership_version(&self) -> u64 {
         self.state.view.membership_version
-    }
-
-    /// The members whose records announce `capability`.
-    pub(crate) fn members_with(&self, capability: Capability) -> impl Iterator<Item = NodeId> {
-        let members = self.state.view.members_with_facts().filter(move |(_, _, facts)| facts.has(capability));
-        members.map(|(node, seen, _)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
     /// The facts that a member announces.
@@ -288,8 +273,8 @@ impl Machine {
 
     /// The members that have no write-ahead log.
     pub(crate) fn members_without_log(&self) -> impl Iterator<Item = NodeId> {
-        let members = self.state.view.members_with_facts().filter(|(_, _, facts)| !facts.has_write_ahead_log);
-        members.map(|(node, seen, _)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
+        let members = self.state.view.members.iter().filter(|(_, seen)| !seen.record.facts.has_write_ahead_log);
+        members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
     /// The members of the plan.
@@ -322,71 +307,32 @@ impl Machine {
         !self.has_joined() && !self.state.coordination.coordinating
     }
 
-    /// The service labels of the other members that have not left, each with one member that announces it. A
-    /// member that has failed still counts. `None` until a member record has been seen.
-    pub(crate) fn peer_labels(&self) -> Option<BTreeMap<String, NodeName>> {
+    /// The facts about the services of the other members that have not left. A member that has failed still counts.
+    /// `None` until a member record has been seen.
+    pub(crate) fn peer_services(&self) -> Option<BTreeMap<NodeName, ServiceFacts>> {
         let members = &self.state.view.members;
-        let mut labels = BTreeMap::new();
+        let mut services = BTreeMap::new();
 
-        for (node, seen, facts) in self.state.view.members_with_facts() {
+        for (node, seen) in members {
             if *node != self.state.identity.node && seen.record.state != MemberState::Left {
-                labels.extend(facts.service_labels.iter().map(|label| (label, node)));
+                services.insert(node.clone(), seen.record.facts.service.clone());
             }
         }
 
-        let owned = labels.into_iter().map(|(label, node)| (label.to_owned(), node.clone()));
-        (!members.is_empty()).then(|| owned.collect())
-    }
-
-    /// This node's memory limit, if a member of release 0.4 needs to know it. Such a member cannot be refilled, and
-    /// keeps partitions off a node that has evicted only if their owner announces a higher limit.
-    ///
-    /// A limit below another is not announced, because that release would wait for proof that this node's share fits.
-    pub(crate) fn limit_to_announce(&self, limit_bytes: u64) -> Option<u64> {
-        let may_return = |member: &Member| member.state != MemberState::Left || member.return_ms > 0;
-        let members = self.state.view.members_with_facts().filter(|(_, seen, _)| may_return(&seen.record));
-        let mut is_needed = false;
-
-        for (node, _, facts) in members {
-            let Some(other_bytes) = facts.memory.limit_bytes else { continue };
-            if other_bytes > limit_bytes && *node != self.state.identity.node {
-                return None;
-            }
-
-            is_needed |= !facts.has(Capability::Refills);
-        }
-
-        is_needed.then_some(limit_bytes)
-    }
-
-    /// Whether the member announces `label`. `None` if this incarnation of it is not known.
-    #[cfg(feature = "cli")]
-    pub(crate) fn announces(&self, id: &NodeId, label: &str) -> Option<bool> {
-        let record = &self.state.view.members.get(&id.node)?.record;
-        let facts = self.state.view.facts_of(&id.node)?;
-
-        (record.incarnation == id.incarnation).then(|| facts.service_labels.iter().any(|known| known == label))
-    }
-
-    /// A member that has not left, and does not announce this label.
-    pub(crate) fn member_without_label(&self, label: &str) -> Option<&NodeName> {
-        let members = self.state.view.members_with_facts();
-        let mut present = members.filter(|(_, seen, _)| seen.record.state != MemberState::Left);
-
-        present.find(|(_, _, facts)| facts.service_labels.iter().all(|known| known != label)).map(|(node, ..)| node)
+        (!members.is_empty()).then_some(services)
     }
 
     /// The operations of the other members that are in the plan or have joined since it was written.
     pub(crate) fn live_peer_operations(&self) -> impl Iterator<Item = &str> {
         let view = &self.state.view;
-        let peers = view.members_with_facts().filter(move |(node, seen, _)| {
+        let peers = view.members.iter().filter(move |(node, seen)| {
             let is_new = view.plan.as_ref().is_none_or(|plan| seen.revision > plan.revision);
             let is_live = seen.record.state != MemberState::Left && (is_new || view.plan_member(node).is_some());
 
             is_live && **node != self.state.identity.node
         });
 
-        peers.flat_map(|(_, _, facts)| &facts.operations).map(String::as_str)
+        peers.flat_map(|(_, seen)| &seen.record.facts.operations).map(String::as_str)
     }
 
     /// The default consistency level.

@@ -531,16 +531,6 @@ impl Router {
         let may_have_executed = call.retry.may_have_executed();
         let may_resend = call.retry.may_resend();
 
-        // The caller cannot repeat this call in an older form itself: a new call would not be a retry of this one.
-        if may_have_executed
-            && let AttemptOutcome::Rejected(error) = &outcome
-            && let Some(payload) =
-                self.server().and_then(|server| server.service().payload_for_older_owner(&call.payload, error))
-        {
-            call.payload = payload;
-            return RetryDecision::Retry(error.message.clone(), Some(backoff));
-        }
-
         match outcome {
             // A retry can be slightly larger than the first attempt: its head carries the time since that attempt
             // (`DedupHead::age_ms`) as a variable-length integer. `TooLarge` would claim "not executed", but the

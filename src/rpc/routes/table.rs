@@ -122,8 +122,6 @@ struct RouteTableState {
     any_lost: AtomicBool,
     /// The default read preference, as an index into [`ReadFrom::ALL`]. `usize::MAX` until it is set.
     read_preference: AtomicUsize,
-    /// Whether all members have `Capability::InboxRelay`.
-    has_inbox_relay: AtomicBool,
     /// The operations that other members announce.
     peer_operations: RwLock<BTreeSet<String>>,
     /// Wakes waiters in FIFO order, which keeps simulations deterministic. `tokio::sync::watch` wakes its receivers in
@@ -191,7 +189,6 @@ impl RouteTable {
             lost: RwLock::default(),
             any_lost: AtomicBool::new(false),
             read_preference: AtomicUsize::new(usize::MAX),
-            has_inbox_relay: AtomicBool::new(false),
             peer_operations: RwLock::default(),
             changed: Notify::new(),
         };
@@ -207,14 +204,6 @@ impl RouteTable {
     pub(crate) fn set_read_preference(&self, from: ReadFrom) {
         let index = ReadFrom::ALL.iter().position(|known| *known == from);
         self.shared.read_preference.store(index.unwrap_or(usize::MAX), Ordering::Relaxed);
-    }
-
-    pub(in crate::rpc) fn has_inbox_relay(&self) -> bool {
-        self.shared.has_inbox_relay.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_inbox_relay(&self, is_supported: bool) {
-        self.shared.has_inbox_relay.store(is_supported, Ordering::Relaxed);
     }
 
     pub(crate) fn is_offered_by_peer(&self, operation: &str) -> bool {

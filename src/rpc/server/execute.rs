@@ -236,7 +236,9 @@ impl Server {
         }
 
         let execute = || {
-            Some(match self.parts.service.execute_now(grant, request, response)? {
+            let hooks = self.parts.service.builtin_hooks().fast_path?;
+
+            Some(match hooks.execute_now(grant, request, response)? {
                 ExecutedNow::Finished(result) => FirstStep::Finished(result),
                 // The replicas usually have the write that a read depends on.
                 ExecutedNow::Waiting(mut wait) => match (&mut wait).now_or_never() {
@@ -519,7 +521,9 @@ impl Server {
         let is_read = || self.parts.service.only_reads(operation);
         match (target, result) {
             (ResponseTarget::Plain(subject), Ok(mut payload)) => {
-                let headers = self.parts.service.take_plain_headers(&mut payload);
+                let hooks = self.parts.service.builtin_hooks().plain_headers;
+                let headers = hooks.map(|hooks| hooks.take_plain_headers(&mut payload)).unwrap_or_default();
+
                 respond_plain(&*self.parts.bus, Message { subject, reply: None, headers, payload }, is_read).await;
             }
             (target, result) => target.send(&*self.parts.bus, &self.parts.me, partition, epoch, result, is_read).await,

@@ -166,7 +166,7 @@ impl Server {
     pub fn new(parts: ServerParts) -> Arc<Self> {
         let slots = parts.partitions.ids().map(|_| Mutex::default()).collect();
         let calls_per_key = parts.service.calls_per_key();
-        let is_builtin = parts.service.is_builtin();
+        let is_builtin = parts.service.builtin_hooks().fast_path.is_some();
         let runtime = Handle::try_current().ok();
         let threads = runtime.as_ref().map_or(1, |runtime| runtime.metrics().num_workers());
         let lanes = if threads < MIN_THREADS_FOR_LANES { 1 } else { threads.min(LANES_MAX) };

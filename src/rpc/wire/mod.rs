@@ -42,5 +42,5 @@ pub(crate) use call::{DEADLINE_PASSED, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
 pub(super) use rejection::RejectionScope;
 #[cfg(feature = "cli")]
 pub(crate) use rejection::StatedVerdict;
-pub(crate) use rejection::{PARTLY_APPLIED, Rejection, UNKNOWN_COMMAND};
+pub(crate) use rejection::{PARTLY_APPLIED, Rejection};
 pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaReadReason, ReplicaResponse, stale_seconds, with_stale};

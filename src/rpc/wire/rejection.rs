@@ -19,8 +19,6 @@ const HANDLER_RAN_SUFFIX: &str = "; nothing was committed, but the handler may h
 /// Starts the error for a worker's response. Its status follows, and then its `Retry-After` if it has one.
 const WORKER_STATUS_PREFIX: &str = "the worker responded with ";
 const RETRY_AFTER_INFIX: &str = " (Retry-After: ";
-/// Part of the message for a cache command that the owner cannot decode.
-pub(crate) const UNKNOWN_COMMAND: &str = "unknown operation";
 /// The verdict and advice for an invalidation that failed on only some partitions.
 pub(crate) const PARTLY_APPLIED: &str =
     "the invalidation may have been applied to some partitions and should be repeated";
@@ -190,27 +188,6 @@ impl<'a> Rejection<'a> {
         ["retry", "should be repeated"].iter().any(|word| self.message.contains(word))
             || self.message.split("; ").skip(1).any(|clause| !has_verdict(clause))
     }
-
-    /// Whether an older node rejected a cache command as unknown. Such a command was certainly not executed.
-    pub(crate) fn is_unknown_command(self) -> bool {
-        self.code == Some(ErrorCode::BadRequest) && self.message.contains(UNKNOWN_COMMAND)
-    }
-
-    /// Like [`Self::is_unknown_command`], for an operator's command to a stateful ring.
-    pub(crate) fn is_unknown_state_command(self) -> bool {
-        let is_from_library = self.code == Some(ErrorCode::BadRequest) && self.message.contains("'$' is reserved");
-
-        is_from_library || self.is_unknown_command()
-    }
-
-    /// Like [`Self::is_unknown_command`], for a command that is addressed to a whole partition.
-    pub(crate) fn is_unknown_partition_command(self) -> bool {
-        /// Release 0.1 has no such commands, and checks the key before it decodes the command.
-        const EMPTY_KEY_IN_0_1: &str = "field \"key\": it is empty";
-
-        let wants_key = self.code == Some(ErrorCode::BadRequest) && self.message.starts_with(EMPTY_KEY_IN_0_1);
-        wants_key || self.is_unknown_command()
-    }
 }
 
 /// Whether the text could be a number of seconds or an HTTP date.
@@ -273,21 +250,5 @@ mod tests {
 
         assert_eq!(read(None, "the worker responded with 429 (Retry-After: 5)"), None);
         assert_eq!(read(Some("1) (2"), ""), None);
-    }
-
-    #[test]
-    fn only_a_bad_request_reports_an_unknown_command() {
-        for (code, message, expected) in [
-            (ErrorCode::BadRequest, "cache message of format 1: unknown operation or malformed", (true, true)),
-            (ErrorCode::BadRequest, "field \"key\": it is empty", (false, true)),
-            (ErrorCode::BadRequest, "the prefix is empty", (false, false)),
-            (ErrorCode::Internal, "unknown operation", (false, false)),
-            (ErrorCode::Internal, "field \"key\": it is empty", (false, false)),
-        ] {
-            let error = ServiceError::new(code, message);
-            let rejection = Rejection::of(&error);
-
-            assert_eq!((rejection.is_unknown_command(), rejection.is_unknown_partition_command()), expected, "{error}");
-        }
     }
 }

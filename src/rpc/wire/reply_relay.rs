@@ -5,8 +5,8 @@
 //! client's new subscription has propagated, and is lost. In both cases the owner replies instead to the node that
 //! received the request.
 //!
-//! That node usually awaits the response in its inbox (`server::forward`). If a member of the ring is too old for that,
-//! or too many responses are awaited, it uses a *relay subject*, in which the client's reply subject is encoded.
+//! That node usually awaits the response in its inbox (`server::forward`). If too many responses are awaited, it uses a
+//! *relay subject*, in which the client's reply subject is encoded.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;

@@ -34,7 +34,7 @@ use crate::sidecar::suspects::{Evidence, Trial, Work, isolation_error};
 use crate::sidecar::worker::{ProbeError, intern};
 use crate::sidecar::{CallLimits, Passthrough};
 use crate::state::{
-    FULL_REPLIES, JobAttempt, JobError, JobLimits, RawHandler, TurnEffects, TurnError, TurnEvent, TurnInput, TurnOutput,
+    JobAttempt, JobError, JobLimits, RawHandler, TurnEffects, TurnError, TurnEvent, TurnInput, TurnOutput,
 };
 use crate::types::{BootClock, Clock, ErrorCode, Throttle};
 
@@ -374,15 +374,11 @@ impl StatefulWorker {
         })
     }
 
-    /// `None` if the reply is only a body. An owner of release 0.4 would replay a full reply as if it were one.
+    /// `None` if the reply is only a body.
     fn passthrough_for(&self, event: &TurnEvent) -> Option<&Passthrough> {
-        if !self.passthrough.has_response_head() || !matches!(event, TurnEvent::Call(..)) {
-            return None;
-        }
+        let has_head = self.passthrough.has_response_head() && matches!(event, TurnEvent::Call(..));
 
-        let has_older_member = self.link.ring().is_some_and(|ring| ring.any_member_lacks(FULL_REPLIES));
-
-        (!has_older_member).then_some(&self.passthrough)
+        has_head.then_some(&self.passthrough)
     }
 
     /// Exchanges the turn for a response of any status, and records whether the worker has survived it.

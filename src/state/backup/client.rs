@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::export::{
-    CensusDetails, ExportRequest, ExportResponse, HoldRequest, PageDetails, StateCensus, StateCursor, StreamProgress,
+    ExportRequest, ExportResponse, HoldRequest, PageDetails, StateCensus, StateCursor, StreamProgress,
 };
 use super::import::{ImportDetails, ImportStart};
 use super::plan::ImportPlan;
@@ -17,9 +17,9 @@ use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::SourcePosition;
 use crate::state::data::sends::SendMarks;
 use crate::state::operator::client::StateClient;
-use crate::state::protocol::inspection::{decode, decode_extended, decode_second_extension, encode};
+use crate::state::protocol::inspection::{decode, decode_extended, encode};
 use crate::state::protocol::operation::InternalOperation;
-use crate::types::{ErrorCode, KeyHash, PartitionCount, PartitionId};
+use crate::types::{KeyHash, PartitionCount, PartitionId};
 
 /// A request has this many positions and lanes at most, unless one position has more lanes.
 const REQUEST_MAX_LANES: usize = 1024;
@@ -46,17 +46,12 @@ impl StateBackupClient {
             .request(self.key_of(partition), InternalOperation::Census, encode(&prefix)?, Resend::Read)
             .await?;
         let (census, details) = decode_extended(&response)?;
-        let takes_jobs = decode_second_extension::<StateCensus, CensusDetails, bool>(&response)? == Some(true);
 
-        Ok(StateCensus { details, takes_jobs, ..census })
+        Ok(StateCensus { details: details.unwrap_or_default(), ..census })
     }
 
     pub(super) async fn hold(&self, partition: PartitionId, request: HoldRequest) -> Result<SendMarks, CallError> {
-        match self.client.call(self.key_of(partition), InternalOperation::Hold, encode(&request)?, Resend::Read).await {
-            // An owner that does not know holds accepts no sends either.
-            Err(error) if error.code() == ErrorCode::BadRequest.as_str() => Ok(SendMarks::new()),
-            result => result,
-        }
+        self.client.call(self.key_of(partition), InternalOperation::Hold, encode(&request)?, Resend::Read).await
     }
 
     pub(super) fn partition_of(&self, key: &str) -> Option<PartitionId> {
@@ -73,6 +68,8 @@ impl StateBackupClient {
         max_bytes: usize,
     ) -> Result<(ExportResponse, SendMarks), CallError> {
         let request = ExportRequest { census, prefix: prefix.to_owned(), after, max_bytes };
+
+        // An owner of release 0.8 exports no sends and jobs without these.
         let knows_sends = Some(true);
         let knows_jobs = Some(true);
         let payload = encode(&(request, knows_sends, knows_jobs))?;

@@ -13,7 +13,7 @@ use crate::state::data::imported::LanePosition;
 use crate::state::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage};
 use crate::state::data::sends::SendMarks;
 use crate::state::partition::held::HeldPartition;
-use crate::state::protocol::inspection::{decode, decode_extended, decode_second_extension, encode};
+use crate::state::protocol::inspection::{decode, encode};
 use crate::state::turns::executor::TurnExecutor;
 use crate::state::turns::store::StateStore;
 use crate::state::turns::subjects::message_id;
@@ -36,16 +36,12 @@ pub(crate) struct StateCensus {
     pub(crate) oldest_epoch: Option<Epoch>,
     /// Of the last file whose import the partition has begun.
     pub(super) import_fingerprint: Option<u64>,
-    /// `None` if the owner runs a release without sends.
+    /// Follows the census in a response, and is left out of an export's request.
     #[serde(skip)]
-    pub(super) details: Option<CensusDetails>,
-    /// Whether all members can replicate jobs. Only the client sets it.
-    #[serde(skip)]
-    #[cfg_attr(not(feature = "cli"), expect(dead_code))]
-    pub(super) takes_jobs: bool,
+    pub(super) details: CensusDetails,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct CensusDetails {
     has_received_sends: bool,
     pub(super) is_importing: bool,
@@ -66,16 +62,15 @@ impl StateCensus {
             epoch: grant.epoch(),
             oldest_epoch: data.history().first().map(|oldest| oldest.epoch),
             import_fingerprint: data.applied.import_status.as_ref().map(|status| status.fingerprint),
-            details: Some(CensusDetails {
+            details: CensusDetails {
                 has_received_sends: !data.sends.marks().is_empty(),
                 is_importing: data.is_importing(),
-            }),
-            takes_jobs: false,
+            },
         }
     }
 
     pub(crate) fn has_received_sends(&self) -> bool {
-        self.details.is_some_and(|details| details.has_received_sends)
+        self.details.has_received_sends
     }
 
     /// Whether the partition is like that of a new ring, given a census without a prefix.
@@ -147,10 +142,12 @@ fn has_consumed(held: &HeldPartition, consumes: bool) -> bool {
 
 pub(in crate::state) fn census(executor: &TurnExecutor, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
     let prefix: &String = &decode(payload)?;
-    let takes_jobs = Some(executor.ring_with_jobs().is_ok());
     let census = StateCensus::of(&*executor.store.owned(grant)?, grant, prefix, consumes);
 
-    Ok(UncommittedOutcome { outcome: encode(&(census, census.details, takes_jobs)), version: census.version })
+    // The command of release 0.8 imports no jobs without this.
+    let takes_jobs = Some(true);
+
+    Ok(UncommittedOutcome { outcome: encode(&(census, Some(census.details), takes_jobs)), version: census.version })
 }
 
 pub(in crate::state) fn hold(store: &StateStore, grant: &Grant, payload: &[u8]) -> OwnerResult {
@@ -167,8 +164,7 @@ pub(in crate::state) fn hold(store: &StateStore, grant: &Grant, payload: &[u8]) 
 }
 
 pub(in crate::state) fn page(store: &StateStore, grant: &Grant, payload: &[u8], consumes: bool) -> OwnerResult {
-    let (request, knows_sends) = decode_extended::<ExportRequest, bool>(payload)?;
-    let knows_jobs = decode_second_extension::<ExportRequest, bool, bool>(payload)?;
+    let request: ExportRequest = decode(payload)?;
     let now = store.clock.now();
     let mut held = store.owned(grant)?;
     let origin = held.origin_id(grant);
@@ -176,16 +172,6 @@ pub(in crate::state) fn page(store: &StateStore, grant: &Grant, payload: &[u8], 
 
     let respond = |response: ExportResponse, version| {
         let items = if let ExportResponse::Page { items, .. } = &response { &items[..] } else { &[] };
-        let is_new_kind = |(_, item): &(_, KeyItem)| matches!(item, KeyItem::TimedEntry { .. } | KeyItem::Send(_));
-
-        if knows_sends != Some(true) && (!marks.is_empty() || items.iter().any(is_new_kind)) {
-            return Err(ServiceError::bad_request("the ring uses sends or named timers; export it with 0.6 or later"));
-        }
-
-        if knows_jobs != Some(true) && items.iter().any(|(_, item)| matches!(item, KeyItem::Job(_))) {
-            return Err(ServiceError::bad_request("the ring has jobs; export it with 0.7 or later"));
-        }
-
         let details = PageDetails { origin, timers: items.iter().map(|(_, item)| item.timer_id()).collect(), marks };
 
         Ok(UncommittedOutcome { outcome: encode(&(response, Some(details))), version })

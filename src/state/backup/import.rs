@@ -100,10 +100,6 @@ pub(in crate::state) fn begin(
     let (ImportStart { id, start, sources }, details) = decode_extended(&request.payload)?;
     let ImportDetails { origin, has_pending_work } = details.unwrap_or_default();
 
-    if has_pending_work {
-        executor.ring_with_sends()?;
-    }
-
     let held = executor.store.owned(grant)?;
     let census = StateCensus::of(&held, grant, "", consumes);
     id.check_accepted(has_pending_work, &census).map_err(ServiceError::bad_request)?;
@@ -131,7 +127,7 @@ pub(in crate::state) fn begin(
 
     let has_origin = match origin {
         Some(origin) if origin.id == own_id => true,
-        Some(origin) if executor.has_portable_ids() => {
+        Some(origin) if guard::holds(Guard::PortableIds) => {
             rows.push(Row::Origin(origin));
             true
         }

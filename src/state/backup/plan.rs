@@ -21,7 +21,6 @@ pub(crate) struct FileSummary {
     has_sends: bool,
     has_jobs: bool,
     has_timers: bool,
-    has_named_timers: bool,
 }
 
 impl FileSummary {
@@ -30,7 +29,6 @@ impl FileSummary {
 
         self.has_sends |= matches!(item, KeyItem::Send(_));
         self.has_jobs |= matches!(item, KeyItem::Job(_));
-        self.has_named_timers |= matches!(item, KeyItem::TimedEntry { .. });
         self.has_timers |= matches!(item, KeyItem::TimedEntry { .. } | KeyItem::Entry { timer: Some(_), .. });
     }
 
@@ -51,23 +49,12 @@ pub(crate) struct ImportPlan {
 impl ImportPlan {
     /// Takes a census of every partition, without a prefix, so that none begins an import that another one rejects.
     pub(crate) fn new(file: FileSummary, prefix: &str, censuses: &[StateCensus]) -> Result<Self, String> {
-        let has_older_owner = censuses.iter().any(|census| census.details.is_none());
-        if has_older_owner && (file.has_sends || file.has_named_timers) {
-            return Err("the file has sends or named timers, which need release 0.6 or later on all nodes".to_owned());
-        }
-
-        if file.has_jobs && !censuses.iter().all(|census| census.takes_jobs) {
-            return Err("the file has jobs, which need release 0.7 or later on all nodes".to_owned());
-        }
-
         let id = identify(&file, prefix)?;
         let accepted = censuses.iter().try_for_each(|census| id.check_accepted(file.has_pending_work(), census));
 
         // A timer can send. In a ring that is in use, an interrupted import must not stop the other keys' timers.
         let begins = match id.fingerprint {
-            PLAIN_FILE => {
-                file.has_timers && !has_older_owner && accepted.is_ok() && censuses.iter().all(StateCensus::is_unused)
-            }
+            PLAIN_FILE => file.has_timers && accepted.is_ok() && censuses.iter().all(StateCensus::is_unused),
             _ => accepted.map(|()| true)?,
         };
 
@@ -96,7 +83,7 @@ impl ImportPlan {
 }
 
 fn is_importing(census: &StateCensus) -> bool {
-    census.details.is_some_and(|details| details.is_importing)
+    census.details.is_importing
 }
 
 fn identify(file: &FileSummary, prefix: &str) -> Result<ImportId, String> {

@@ -20,6 +20,7 @@ use crate::state::turns::executor::TurnExecutor;
 use crate::state::turns::subjects::{check_message_id, parse_message_id};
 use crate::state::turns::transition::{OpenTurn, OwnerResult, UncommittedOutcome};
 use crate::state::turns::validation::parse_key;
+use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, RequestId};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,8 +60,7 @@ pub(in crate::state) async fn store(
         data => data.keys().contains_key(&key),
     };
 
-    let entry_effects =
-        |state, timers| TurnEffects { cancels_jobs: owns_jobs, ..entry_effects(executor, state, timers) };
+    let entry_effects = |state, timers| TurnEffects { cancels_jobs: owns_jobs, ..entry_effects(state, timers) };
 
     let effects = match item {
         _ if is_ignored => None,
@@ -91,11 +91,11 @@ pub(in crate::state) async fn store(
     finished.map_err(|error| explain_failure(executor, grant, request.payload.len(), error))
 }
 
-fn entry_effects(executor: &TurnExecutor, state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> TurnEffects {
+fn entry_effects(state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> TurnEffects {
     for timer in &mut timers {
         timer.delay = timer.delay.map(|delay| delay.min(TIMER_DELAY_MAX));
 
-        if timer.id.is_some() && !executor.has_portable_ids() {
+        if !guard::holds(Guard::PortableIds) {
             timer.id = None;
         }
     }
@@ -134,7 +134,6 @@ fn is_queued(executor: &TurnExecutor, grant: &Grant, key: &str, wanted_id: Optio
 fn store_job(executor: &TurnExecutor, grant: &Grant, key: Arc<str>, turn: &OpenTurn, item: JobItem) -> OwnerResult {
     let JobItem { name, id, spec, failures, outcome } = item;
     spec.check(&name).map_err(ServiceError::bad_request)?;
-    executor.ring_with_jobs()?;
 
     let id = id.unwrap_or_else(|| RequestId::generate(&executor.rng));
     let job = KeyJob { key, name, id, spec, trace: None };
@@ -154,7 +153,7 @@ fn store_send(executor: &TurnExecutor, grant: &Grant, key: Arc<str>, item: SendI
     let SendItem { is_outgoing, peer, operation, body, id, position } = item;
     let peer = parse_key(peer.as_bytes())?;
     let (from, to) = if is_outgoing { (key, peer) } else { (peer, key) };
-    let target = executor.ring_with_sends()?.partition_for(to.as_bytes());
+    let target = executor.partition_for(&to)?;
 
     let id = id.unwrap_or_else(|| RequestId::generate(&executor.rng));
     let send = Arc::new(KeySend { from, to, operation, body, id, trace: None });

@@ -12,8 +12,6 @@ use crate::consumer::StreamMessage;
 use crate::service::Grant;
 use crate::types::{Epoch, RequestId, Version};
 
-/// Announced by a node that understands `Row::Origin`, and timers that carry their turn's ID.
-pub(in crate::state) const PORTABLE_IDS: &str = "portable-ids";
 /// No change has a version beyond these, and all but one in 2^32 hashes do.
 const EPOCH_LIMIT: u64 = 1 << 52;
 const SEQUENCE_LIMIT: u64 = 1 << 44;

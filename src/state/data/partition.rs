@@ -188,11 +188,6 @@ impl PartitionState {
         self.timer_count
     }
 
-    /// Whether only a node with the label `SENDS` can hold this data.
-    pub(in crate::state) fn needs_sends_label(&self) -> bool {
-        self.named_timer_count > 0 || self.sends.bytes() > 0
-    }
-
     pub(in crate::state) fn due_index(&self, kind: DueKind) -> &DueIndex {
         match kind {
             DueKind::Timer => &self.timers,

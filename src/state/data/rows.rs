@@ -4,7 +4,7 @@
 //! gives the owner's exact data, even if the snapshot already contained some of them.
 //!
 //! Clocks are never compared between nodes, so times are relative to the moment at which the rows were encoded. The
-//! order of variants and fields is part of the stored format, and a new variant needs a `Capability`.
+//! order of variants and fields is part of the stored format, and a new variant is written only once every member can read it.
 
 use std::fmt;
 use std::sync::Arc;

@@ -330,6 +330,6 @@ impl StateClient {
         let key = Bytes::copy_from_slice(key.as_bytes());
         let reply = self.caller.call_with(key, operation.name(), payload, options).await;
 
-        Ok(reply.map_err(inspection::explain_unknown_command)?.payload)
+        Ok(reply?.payload)
     }
 }

@@ -15,8 +15,6 @@ use crate::service::ServiceError;
 use crate::state::data::rows::MessageId;
 use crate::state::protocol::inspection::{UndeliveredRange, UndeliveredRequest, encode};
 use crate::state::protocol::operation::InternalOperation;
-use crate::state::protocol::report::{EventKind, WaitingWork};
-use crate::types::ErrorCode;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -42,13 +40,9 @@ impl StateClient {
     }
 
     pub(crate) async fn discard(&self, key: &str) -> Result<DiscardOutcome, CallError> {
-        match self.find_undelivered(key, key, None).await {
-            Ok(_) => {}
-            // The owner lacks the request, or the caller cannot address partitions.
-            Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {
-                return self.discard_at_older_owner(key).await;
-            }
-            Err(error) => return Err(error),
+        // A caller that cannot address partitions reaches only the sends that have arrived.
+        if self.caller.partition_of(key.as_bytes()).is_none() {
+            return Ok(DiscardOutcome { count: self.discard_received(key).await?, is_complete: false });
         }
 
         let partitions = self.key_per_partition()?.into_iter().map(|partition| (partition, None));
@@ -75,19 +69,6 @@ impl StateClient {
         }
 
         Ok(DiscardOutcome { count, is_complete: is_complete && senders.is_empty() })
-    }
-
-    /// An owner of release 0.6 would also discard the key's own sends that it cannot deliver.
-    async fn discard_at_older_owner(&self, key: &str) -> Result<DiscardOutcome, CallError> {
-        let is_undeliverable = |work: &WaitingWork| work.kind == EventKind::Outgoing && work.last_error.is_some();
-
-        if self.inspect(key).await?.waiting.iter().any(is_undeliverable) {
-            let message = "the key's owner runs release 0.6, which would also discard the key's sends to other keys; \
-                           upgrade all nodes";
-            return Err(ServiceError::not_executed(ErrorCode::PreconditionFailed, message).into());
-        }
-
-        Ok(DiscardOutcome { count: self.discard_received(key).await?, is_complete: false })
     }
 
     async fn discard_received(&self, key: &str) -> Result<u64, CallError> {

@@ -18,8 +18,6 @@ use bytes::Bytes;
 use crate::rpc::envelope;
 use crate::service::{CallerHeaders, Form, Request, ResponseHead, ServiceError};
 
-/// Announced by a node that understands full replies.
-pub(crate) const FULL_REPLIES: &str = "full-replies";
 /// Starts a full reply. The random part makes it unlikely that a handler's body needs escaping.
 const REPLY_PREFIX: &[u8] = b"\0nats-ring reply 5e0b7c41a9d34f62\n";
 const HEADERS_PARAMETER: &str = ";headers=";

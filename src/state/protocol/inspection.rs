@@ -9,11 +9,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::rpc::{CallError, Rejection};
 use crate::service::ServiceError;
 use crate::state::data::partition::{KeyEntry, PartitionState};
 use crate::state::data::rows::MessageId;
-use crate::types::{BinaryError, ErrorCode, PartitionId, SharedSort, Time, append_binary};
+use crate::types::{BinaryError, PartitionId, SharedSort, Time, append_binary};
 
 /// The size of a listed key apart from its name.
 const SUMMARY_OVERHEAD_BYTES: usize = 32;
@@ -135,7 +134,7 @@ pub(in crate::state) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T,
     postcard::from_bytes(message).map_err(malformed)
 }
 
-/// Decodes a message and the `Option` that follows it. Older releases omit and ignore that extension.
+/// Decodes a message and the `Option` that follows it. A message without that extension is valid too.
 pub(in crate::state) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned>(
     message: &[u8],
 ) -> Result<(T, Option<E>), ServiceError> {
@@ -143,25 +142,6 @@ pub(in crate::state) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned
     let extension = if rest.is_empty() { None } else { decode(rest)? };
 
     Ok((base, extension))
-}
-
-/// The `Option` that follows such an extension.
-pub(in crate::state) fn decode_second_extension<T: DeserializeOwned, E: DeserializeOwned, S: DeserializeOwned>(
-    message: &[u8],
-) -> Result<Option<S>, ServiceError> {
-    let (_, rest) = postcard::take_from_bytes::<T>(message).map_err(malformed)?;
-
-    if rest.is_empty() { Ok(None) } else { Ok(decode_extended::<Option<E>, S>(rest)?.1) }
-}
-
-pub(in crate::state) fn explain_unknown_command(error: CallError) -> CallError {
-    match error {
-        CallError::Service(error) if Rejection::of(&error).is_unknown_state_command() => {
-            let message = "an owner runs a release without this command; upgrade all nodes";
-            ServiceError::not_executed(ErrorCode::BadRequest, message).into()
-        }
-        error => error,
-    }
 }
 
 fn malformed(error: impl Into<BinaryError>) -> ServiceError {

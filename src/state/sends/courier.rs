@@ -15,7 +15,6 @@ use tokio::time::sleep;
 
 use super::budget::InFlightBudget;
 use super::delivery::{DeliveryOutcome, SendBatch};
-use crate::rpc::{CallError, Rejection};
 use crate::service::{Grant, ServiceError};
 use crate::state::data::due::AttemptQueue;
 use crate::state::data::rows::{MessageId, Row};
@@ -249,8 +248,7 @@ impl<'a> Courier<'a> {
             sends.push((position, Arc::clone(send)));
         }
 
-        let source_bytes = held.data.sends.usage().total_bytes();
-        Ok(Some((SendBatch { source: grant.partition, source_bytes, sends }, held.data.version())))
+        Ok(Some((SendBatch { source: grant.partition, unused: 0, sends }, held.data.version())))
     }
 
     /// Asks whether the target accepts sends again, unless another partition has asked since `refused_at`.
@@ -266,7 +264,7 @@ impl<'a> Courier<'a> {
             return probe.outcome.clone();
         }
 
-        let outcome = self.call(&SendBatch { source: grant.partition, source_bytes: 0, sends: Vec::new() }, key).await;
+        let outcome = self.call(&SendBatch { source: grant.partition, unused: 0, sends: Vec::new() }, key).await;
         *last_probe = Some(DeliveryProbe { outcome: outcome.clone(), ended_at: self.executor.store.clock.now() });
 
         outcome
@@ -294,6 +292,8 @@ impl<'a> Courier<'a> {
 
     async fn call(&self, batch: &SendBatch, key: &str) -> Result<(), DeliveryError> {
         let failed = |reason: &str| DeliveryError::Failed(reason.to_owned());
+
+        // Without this, an owner of release 0.8 refuses all sends while one of its keys is full.
         let holds_up_turns = Some(true);
 
         let ring = self.executor.ring().ok_or_else(|| failed("the node is starting or leaving"))?;
@@ -301,9 +301,6 @@ impl<'a> Courier<'a> {
 
         let outcome: DeliveryOutcome = match ring.call(key, InternalOperation::Deliver.name(), payload).once().await {
             Ok(reply) => decode(&reply.payload).map_err(|error| failed(&error.message))?,
-            Err(CallError::Service(error)) if Rejection::of(&error).is_unknown_state_command() => {
-                return Err(failed("the target's owner runs a release before 0.6; upgrade all nodes"));
-            }
             Err(error) => return Err(failed(&error.to_string())),
         };
 

@@ -15,7 +15,7 @@ use crate::state::data::rows::{MessageId, Row};
 use crate::state::data::sends::{KeySend, SendRow};
 use crate::state::partition::durability::{self, CommitRule};
 use crate::state::partition::held::HeldPartition;
-use crate::state::protocol::inspection::{decode_extended, encode};
+use crate::state::protocol::inspection::{decode, encode};
 use crate::state::turns::executor::TurnExecutor;
 use crate::state::turns::store::StateStore;
 use crate::state::turns::transition::TurnOutcome;
@@ -28,8 +28,8 @@ pub(in crate::state) type DeliveryOutcome = Result<(), String>;
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::state) struct SendBatch {
     pub(in crate::state) source: PartitionId,
-    /// The size of all sends that wait in the source. Only release 0.6 reads it.
-    pub(super) source_bytes: u64,
+    /// Keeps its place in the encoding. No node reads it.
+    pub(super) unused: u64,
     /// In the order of their positions.
     pub(in crate::state) sends: Vec<(MessageId, Arc<KeySend>)>,
 }
@@ -41,7 +41,7 @@ pub(in crate::state) async fn accept(
     grant: &Grant,
     request: &Request,
 ) -> Result<(TurnOutcome, Option<Preparation>), ServiceError> {
-    let (SendBatch { source, mut sends, .. }, holds_up_turns) = decode_extended::<_, bool>(&request.payload)?;
+    let SendBatch { source, mut sends, .. } = decode(&request.payload)?;
     let is_probe = sends.is_empty();
 
     let respond = |outcome: DeliveryOutcome, version, waits: bool| {
@@ -49,7 +49,7 @@ pub(in crate::state) async fn accept(
         Ok((encode(&outcome), synced))
     };
 
-    if let Err(reason) = check_replicas(executor, grant, request).await {
+    if let Err(reason) = check_replicas(grant, request).await {
         return respond(Err(reason), Version::default(), false);
     }
 
@@ -68,8 +68,7 @@ pub(in crate::state) async fn accept(
     }
 
     let store = &executor.store;
-    let full_key = || if holds_up_turns == Some(true) { None } else { find_full_key(store, &held, &sends) };
-    if let Some(obstacle) = find_obstacle(store, &held).or_else(full_key) {
+    if let Some(obstacle) = find_obstacle(store, &held) {
         return respond(Err(format!("partition {} {obstacle}", grant.partition)), Version::default(), false);
     }
 
@@ -83,16 +82,13 @@ pub(in crate::state) async fn accept(
     respond(Ok(()), version, guard::holds(Guard::AckAfterSync))
 }
 
-async fn check_replicas(executor: &TurnExecutor, grant: &Grant, request: &Request) -> DeliveryOutcome {
-    let cause_of = |error: ServiceError| Rejection::of(&error).cause().to_owned();
-    executor.ring_with_sends().map_err(cause_of)?;
-
+async fn check_replicas(grant: &Grant, request: &Request) -> DeliveryOutcome {
     if let Some(problem) = durability::sync_problem(grant) {
         return Err(problem);
     }
 
     let admitted = durability::admit_write(grant, CommitRule::Replicated, request.payload.len(), request.remaining);
-    admitted.await.map_err(cause_of)
+    admitted.await.map_err(|error| Rejection::of(&error).cause().to_owned())
 }
 
 fn find_obstacle(store: &StateStore, held: &HeldPartition) -> Option<String> {
@@ -106,14 +102,4 @@ fn find_obstacle(store: &StateStore, held: &HeldPartition) -> Option<String> {
 
     let is_overflowing = store.account.is_overflowing(store.change_max_bytes);
     is_overflowing.then(|| "is on a node that has no room for more sends; see the ring's alerts".to_owned())
-}
-
-/// Only a refusal stops a node of release 0.6 from sending to a full key. A key with an empty inbox accepts, because
-/// its backlog is then at its senders.
-fn find_full_key(store: &StateStore, held: &HeldPartition, sends: &[(MessageId, Arc<KeySend>)]) -> Option<String> {
-    let backlogs = store.account.backlogs();
-    let key = backlogs.busiest_target(sends.iter().map(|(_, send)| &**send))?;
-
-    let is_full = backlogs.of(key) > backlogs.room().backlog_max_bytes() && held.data.sends.next_for(key).is_some();
-    is_full.then(|| format!("has no room for more sends to its key '{key:.64}', which is full"))
 }

@@ -18,7 +18,7 @@ use super::stats::Counters;
 use super::store::StateStore;
 use super::subjects::PublishRules;
 use super::transition::{OpenTurn, OwnerResult, TurnCommand, TurnKind, TurnStart, UncommittedOutcome, is_rejection};
-use super::validation::{check_effects, check_event, new_timer_names, parse_key};
+use super::validation::{check_effects, check_event, parse_key};
 use crate::node::{Ring, WeakRing};
 use crate::rpc::{Rejection, current_trace};
 use crate::service::{Form, Grant, Request, ServiceError};
@@ -26,14 +26,14 @@ use crate::state::api::handler::{RawHandler, TurnError, TurnOutput};
 use crate::state::api::turn::RequestedSend;
 use crate::state::data::change::FinishedTurn;
 use crate::state::data::due::DueKind;
-use crate::state::data::ids::{self, PORTABLE_IDS};
+use crate::state::data::ids::{self};
 use crate::state::data::job::{JobSpec, JobStatus, KeyJob};
 use crate::state::data::sends::KeySend;
 use crate::state::partition::durability::{self, CommitRule};
 use crate::state::protocol::full_reply::{CallerDetails, FullReply, bare_outcome};
 use crate::state::protocol::inspection;
 use crate::types::guard::{self, Guard};
-use crate::types::{ErrorCode, JOBS, RandomSource, RequestId, SENDS};
+use crate::types::{ErrorCode, PartitionId, RandomSource, RequestId};
 
 pub(in crate::state) struct TurnExecutor {
     pub(in crate::state) store: Arc<StateStore>,
@@ -184,52 +184,28 @@ impl TurnExecutor {
         result: Result<TurnOutput, ServiceError>,
     ) -> OwnerResult {
         let (outcome, mut change) = turn.decide(result, self.dedup_window)?;
-        self.identify_jobs(turn, &mut change)?;
+        self.identify_jobs(turn, &mut change);
         self.address(turn, &mut change)?;
 
         let version = self.store.commit_turn(grant, turn, change)?;
         Ok(UncommittedOutcome { outcome, version })
     }
 
-    /// Whether every member gives a timer the ID that is stored with it, and reads `Row::Origin`. Must not be called
-    /// under a partition's lock.
-    pub(in crate::state) fn has_portable_ids(&self) -> bool {
-        guard::holds(Guard::PortableIds) && self.ring().is_none_or(|ring| !ring.any_member_lacks(PORTABLE_IDS))
-    }
+    /// The partition of a send's target.
+    pub(in crate::state) fn partition_for(&self, key: &str) -> Result<PartitionId, ServiceError> {
+        let ring =
+            self.ring().ok_or_else(|| deferred(ServiceError::safe_to_retry("the node is starting or leaving")))?;
 
-    /// The ring, provided that all of its members can replicate sends and named timers. Must not be called under a
-    /// partition's lock.
-    pub(in crate::state) fn ring_with_sends(&self) -> Result<Ring, ServiceError> {
-        self.ring_with(SENDS, "sends and named timers need release 0.6")
-    }
-
-    /// The same for jobs.
-    pub(in crate::state) fn ring_with_jobs(&self) -> Result<Ring, ServiceError> {
-        self.ring_with(JOBS, "jobs need release 0.7")
-    }
-
-    fn ring_with(&self, label: &str, requirement: &str) -> Result<Ring, ServiceError> {
-        let Some(ring) = self.ring() else {
-            return Err(deferred(ServiceError::safe_to_retry("the node is starting or leaving")));
-        };
-
-        let Some(node) = ring.member_without_label(label) else { return Ok(ring) };
-        let forget = ring.ring_name().command(format_args!("forget {node}"));
-
-        Err(ServiceError::internal(format!(
-            "nothing was changed: {requirement} or later on all nodes; upgrade {node}, or run '{forget}' if it will not \
-             return"
-        )))
+        Ok(ring.partition_for(key.as_bytes()))
     }
 
     /// Gives the jobs that the change starts their IDs and the turn's trace.
-    fn identify_jobs(&self, turn: &OpenTurn, change: &mut FinishedTurn) -> Result<(), ServiceError> {
+    fn identify_jobs(&self, turn: &OpenTurn, change: &mut FinishedTurn) {
         let FinishedTurn { key, effects, jobs, .. } = change;
         if effects.jobs.is_empty() {
-            return Ok(());
+            return;
         }
 
-        self.ring_with_jobs().map_err(|error| turn.excuse(error))?;
         let cause = turn.repeatable_id().unwrap_or_else(|| RequestId::generate(&self.rng));
 
         for (name, spec) in effects.jobs.drain(..) {
@@ -239,8 +215,6 @@ impl TurnExecutor {
 
             jobs.push((KeyJob { key: Arc::clone(key), name, id, spec, trace: current_trace() }, JobStatus::default()));
         }
-
-        Ok(())
     }
 
     /// Gives the change's timers and sends the IDs and partitions that depend on the ring.
@@ -250,29 +224,28 @@ impl TurnExecutor {
 
         if let Some(id) = repeatable_id
             && effects.timers.iter().any(|timer| timer.delay.is_some())
-            && self.has_portable_ids()
+            && guard::holds(Guard::PortableIds)
         {
             effects.timers.iter_mut().for_each(|timer| timer.id = ids::next_timer_id(id, timer.name.as_deref()));
         }
 
-        if effects.sends.is_empty() && new_timer_names(effects).next().is_none() {
+        if effects.sends.is_empty() {
             return Ok(());
         }
 
-        let ring = self.ring_with_sends().map_err(|error| turn.excuse(error))?;
         let cause = repeatable_id.unwrap_or_else(|| RequestId::generate(&self.rng));
         let trace = current_trace();
 
-        let address = |(index, RequestedSend { key: to, operation, body })| {
+        for (index, RequestedSend { key: to, operation, body }) in (0..).zip(effects.sends.drain(..)) {
+            let target = self.partition_for(&to)?;
             let id = ids::send_id(cause, index, &to, &operation);
             // A slice of a request would keep the whole receive buffer in memory.
             let body = Bytes::copy_from_slice(&body);
             let send = KeySend { from: Arc::clone(key), to: to.into(), operation, body, id, trace: trace.clone() };
 
-            (ring.partition_for(send.to.as_bytes()), Arc::new(send))
-        };
+            sends.push((target, Arc::new(send)));
+        }
 
-        sends.extend((0..).zip(effects.sends.drain(..)).map(address));
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use crate::state::data::partition::PartitionState;
 use crate::state::data::quota::Quota;
 use crate::state::jobs::overview::JobOverview;
 use crate::state::partition::congestion::Congestion;
-use crate::types::{NodeName, PartitionId, Time, describe_bytes};
+use crate::types::{PartitionId, Time, describe_bytes};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
@@ -35,29 +35,6 @@ pub(in crate::state) struct Counters {
     pub(in crate::state) job_failures: AtomicU64,
     pub(super) job_results: AtomicU64,
     pub(super) job_result_failures: AtomicU64,
-}
-
-/// For each kind of row that older releases lack, a member that runs such a release.
-pub(in crate::state) struct OlderMembers {
-    pub(in crate::state) without_sends: Option<NodeName>,
-    pub(in crate::state) without_jobs: Option<NodeName>,
-}
-
-impl OlderMembers {
-    /// Describes a member that cannot replicate this data.
-    fn describe_rollback(&self, data: &PartitionState) -> Option<String> {
-        let (node, problem) = match self {
-            Self { without_sends: Some(node), .. } if data.needs_sends_label() => {
-                (node, "before 0.6, and cannot replicate sends or named timers")
-            }
-            Self { without_jobs: Some(node), .. } if !data.jobs.all().is_empty() => {
-                (node, "before 0.7, and cannot replicate jobs")
-            }
-            _ => return None,
-        };
-
-        Some(format!("{node} runs a release {problem}; upgrade or remove it, and stop no other node until then"))
-    }
 }
 
 impl Counters {
@@ -125,12 +102,7 @@ pub(crate) struct StateStats {
 }
 
 impl StateStats {
-    pub(in crate::state) fn collect(
-        store: &StateStore,
-        counters: &Counters,
-        limits: &JobLimits,
-        older: &OlderMembers,
-    ) -> Self {
+    pub(in crate::state) fn collect(store: &StateStore, counters: &Counters, limits: &JobLimits) -> Self {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let quota = &store.account.quota();
         let mut stats = Self {
@@ -159,7 +131,6 @@ impl StateStats {
         let now = store.clock.now();
         let mut stall = store.oldest_departed_stall();
         let mut congestion = Congestion::new(&store.account);
-        let mut rollback = None;
         let mut lasting_bytes = 0;
 
         for (partition, slot) in store.slots() {
@@ -186,7 +157,6 @@ impl StateStats {
 
             // Failing work comes first, because a failing result can be what fills the partition.
             stall = stall.into_iter().chain(held.describe_stall(now).or_else(|| jobs.describe_stall())).min();
-            rollback = rollback.or_else(|| older.describe_rollback(data));
             congestion.observe(&held, now);
 
             let used_bytes = data.usage().total_bytes();
@@ -204,7 +174,7 @@ impl StateStats {
 
         let stall = congestion.describe(stall.map(|stall| stall.description));
 
-        stats.stall = rollback.or(stall).or_else(|| store.stream_problem());
+        stats.stall = stall.or_else(|| store.stream_problem());
         stats
     }
 

@@ -286,14 +286,6 @@ impl OpenTurn {
         self.work_kind().map(|_| self.id)
     }
 
-    /// For an error that is the ring's fault. It must not count towards a message's dead letter.
-    pub(super) fn excuse(&self, error: ServiceError) -> ServiceError {
-        match self.kind {
-            TurnKind::Message(..) => ServiceError::new(ErrorCode::Unavailable, error.message),
-            _ => error,
-        }
-    }
-
     /// Tells the caller of a failed write if the handler may have seen it. `has_run` is what this owner knows. A call
     /// that the ring repeats until its deadline can also have run at a previous owner.
     pub(super) fn explain(&self, mut error: ServiceError, has_run: bool) -> ServiceError {

@@ -211,7 +211,7 @@ impl KeyReader {
 
 /// A read has no effect, so its outcome is never unknown.
 fn read_failure(error: CallError) -> ServiceError {
-    match inspection::explain_unknown_command(error) {
+    match error {
         CallError::Unknown { reason, .. } => ServiceError::new(ErrorCode::Unavailable, reason),
         error => error.into(),
     }

@@ -565,7 +565,7 @@ fn malformed(operation: &str, detail: &str) -> ServiceError {
 ///
 /// # Errors
 /// `bad_request` if the text is not a version.
-pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
+pub(crate) fn parse_version(text: &str) -> Result<Version, ServiceError> {
     text.parse().map_err(|e| bad_request(format!("field \"if_version\" is '{}': {e}", text.escape_debug())))
 }
 

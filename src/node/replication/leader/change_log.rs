@@ -12,7 +12,7 @@ use crate::node::replication::disk_sync::NO_LOG;
 use crate::node::replication::step_queue::StepSchedule;
 use crate::replica::ReplicatedChange;
 use crate::service::{ChangeLog, NotCommitted, ReplicationState};
-use crate::types::{Capability, NodeName, Version};
+use crate::types::Version;
 
 /// The service's view of a [`LeaderHandle`].
 #[derive(Debug)]
@@ -202,14 +202,6 @@ impl ChangeLog for LeaderChangeLog {
 
     fn before_acknowledgement(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         self.delays_acknowledgement().then(|| self.replicated())
-    }
-
-    fn outdated(&self) -> Option<NodeName> {
-        self.member_without(Capability::Tags)
-    }
-
-    fn member_without(&self, capability: Capability) -> Option<NodeName> {
-        self.0.facts.get()?.member_without(capability)
     }
 
     fn sliding_ttl(&self) -> Option<Duration> {

@@ -39,7 +39,7 @@ use crate::replica::{
 use crate::ring::{CopySet, OpId};
 use crate::service::{Grant, NotCommitted, ReplicationState};
 use crate::types::guard::{Guard, holds};
-use crate::types::{Capability, Epoch, NodeId, NodeName, PartitionId, Time, Version};
+use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
 pub(in crate::node) use change_log::LeaderChangeLog;
 
@@ -346,10 +346,8 @@ impl LeaderHandle {
     /// Whether the partition must survive the loss of any one disk, provided that the service is stateful.
     pub(super) fn guards_against_bad_disk(&self) -> bool {
         let ReplicationState { factor, consistency, .. } = self.committed_replicas();
-        let is_supported =
-            || self.facts.get().is_some_and(|facts| facts.member_without(Capability::DiskRecovery).is_none());
 
-        consistency.replicas_needed(factor) > 1 && self.durable_log.is_some() && is_supported()
+        consistency.replicas_needed(factor) > 1 && self.durable_log.is_some()
     }
 
     /// Waits until the writes that `node` has acknowledged are on its disk, unless its log is failing. Returns `false`

@@ -120,23 +120,13 @@ fn own_member_state(state: &MachineState) -> MemberState {
 
 /// Whether `stored` equals [`current_record`]. Called on every step, so it does not allocate.
 fn is_current_record(state: &MachineState, stored: &Member) -> bool {
-    let Member {
-        incarnation,
-        since,
-        state: member_state,
-        zone,
-        weight,
-        http,
-        version,
-        excluded,
-        replicates,
-        return_ms,
-    } = stored;
+    let Member { incarnation, since, state: member_state, zone, weight, http, facts, excluded, replicates, return_ms } =
+        stored;
 
     let identity = &state.identity;
     state.lease.as_ref().is_some_and(|lease| (lease.incarnation, lease.since) == (*incarnation, *since))
         && (*member_state, *return_ms) == (own_member_state(state), state.return_ms())
-        && (zone, *weight, http, version) == (&identity.zone, identity.weight, &identity.http, &identity.version)
+        && (zone, *weight, http, facts) == (&identity.zone, identity.weight, &identity.http, &identity.facts)
         && *replicates == identity.replicates
         && state.slots.excluded(state.now).eq(excluded.iter().copied())
 }
@@ -150,7 +140,7 @@ fn current_record(state: &MachineState) -> Option<Member> {
         zone: state.identity.zone.clone(),
         weight: state.identity.weight,
         http: state.identity.http.clone(),
-        version: state.identity.version.clone(),
+        facts: state.identity.facts.clone(),
         excluded: state.slots.excluded(state.now).collect(),
         replicates: state.identity.replicates,
         return_ms: state.return_ms(),

@@ -7,7 +7,7 @@ use crate::ring::io::Action;
 use crate::ring::machine::state::{MachineState, PartitionPhase};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Capability, NodeId, NodeName, PartitionId};
+use crate::types::{NodeId, NodeName, PartitionId};
 
 fn is_complete(view: &View, claim: &Claim, node: &NodeName) -> bool {
     let memory = view.memory_of(node);
@@ -17,16 +17,14 @@ fn is_complete(view: &View, claim: &Claim, node: &NodeName) -> bool {
 }
 
 /// The `survivors` that should take over in place of `first`, the plan's choice. Empty if its replica is complete.
-///
-/// They include no member of an older release. It chooses by other rules, so two nodes could wait for each other.
 pub(super) fn preferred(view: &View, claim: &Claim, survivors: &[NodeId], first: &NodeId) -> Vec<NodeId> {
     if is_complete(view, claim, &first.node) {
         return Vec::new();
     }
 
-    let agrees = |id: &&NodeId| view.facts_of(&id.node).is_some_and(|facts| facts.has(Capability::CompleteFirst));
+    let is_known = |id: &&NodeId| view.members.contains_key(&id.node);
     let (complete, incomplete): (Vec<NodeId>, _) =
-        survivors.iter().filter(agrees).cloned().partition(|id| is_complete(view, claim, &id.node));
+        survivors.iter().filter(is_known).cloned().partition(|id| is_complete(view, claim, &id.node));
 
     if complete.is_empty() { incomplete } else { complete }
 }

@@ -7,7 +7,7 @@
 use crate::coord::Revision;
 use crate::ring::machine::state::MachineState;
 use crate::types::guard::{self, Guard};
-use crate::types::{Capability, NodeId, NodeName, PartitionId};
+use crate::types::{NodeId, NodeName, PartitionId};
 
 /// Bounds the claim's size if nodes keep passing through a set that stays too small.
 const ELIGIBLE_MAX: usize = 8;
@@ -47,7 +47,7 @@ pub(super) fn for_set(state: &MachineState, partition: PartitionId, set: &[NodeI
 
 fn keeps_its_replica(state: &MachineState, node: &NodeName) -> bool {
     let facts = state.view.facts_of(node);
-    facts.is_none_or(|facts| facts.has_write_ahead_log && facts.has(Capability::DiskRecovery))
+    facts.is_none_or(|facts| facts.has_write_ahead_log && facts.recovers_disks)
 }
 
 /// Whether the claim lists eligible nodes although `set` is large enough, as after the level was lowered. The set must

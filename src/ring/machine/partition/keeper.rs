@@ -8,8 +8,7 @@
 //! 3. If the target releases the claim or is gone while the keeper is listed, the keeper claims the next epoch and
 //!    resumes with its state. Other nodes wait for that, unless the keeper is gone too.
 //!
-//! Releases up to 0.2 never ask to be listed and list no other node, so a handoff from or to one has no keeper. A
-//! replicated partition needs none, because the old owner is in the in-sync set.
+//! A replicated partition needs no keeper, because the old owner is in the in-sync set.
 
 use super::replica_set;
 use crate::ring::machine::state::MachineState;

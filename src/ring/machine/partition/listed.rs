@@ -18,7 +18,7 @@ use crate::ring::machine::generation::fencing;
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Capability, NodeId, NodeName, PartitionId, Time};
+use crate::types::{NodeId, NodeName, PartitionId, Time};
 
 const ANSWERS_NEEDED: usize = 2;
 
@@ -54,7 +54,7 @@ pub(super) struct RecoveringClaim {
 }
 
 impl<'a> Listed<'a> {
-    /// `None` if there is no claim, or a member of the ring lacks `Capability::DiskRecovery`.
+    /// `None` if there is no claim, or the ring is not stateful.
     pub(super) fn of(state: &'a MachineState, partition: PartitionId) -> Option<Self> {
         if !is_supported(state) {
             return None;
@@ -220,14 +220,8 @@ pub(super) fn time_wait(state: &mut MachineState, partition: PartitionId) {
     state.slots[partition.index()].replication.listed_deadline = Some(deadline);
 }
 
-/// A member whose record has not arrived yet is taken to have the capability, because that errs towards waiting.
 fn is_supported(state: &MachineState) -> bool {
-    let mut members = state.current_plan().into_iter().flat_map(|plan| &plan.members);
-    let is_capable = |node| state.view.facts_of(node).is_none_or(|facts| facts.has(Capability::DiskRecovery));
-
-    state.view.has_disk_recovery(&state.identity.node)
-        && state.is_replicating()
-        && members.all(|member| is_capable(&member.id.node))
+    state.view.has_disk_recovery(&state.identity.node) && state.is_replicating()
 }
 
 fn accepts_loss(state: &MachineState) -> bool {

@@ -4,14 +4,14 @@
 
 use crate::ring::io::{Action, RefillOutcome, RefillRequest};
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase};
-use crate::types::{Capability, Epoch, NodeId, PartitionId};
+use crate::types::{Epoch, NodeId, PartitionId};
 
 /// A refill that keeps failing must not extend a drain for ever.
 const COUNTED_ATTEMPTS_MAX: u32 = 3;
 
 /// The plan can arrive before the target's member record. A target that then cannot be refilled only costs an attempt.
 pub(super) fn is_needed(state: &MachineState, target: &NodeId) -> bool {
-    let supports = |node| state.view.facts_of(node).map(|facts| facts.has(Capability::Refills));
+    let supports = |node| state.view.facts_of(node).map(|facts| facts.takes_refills);
     state.is_replicating() && supports(&state.identity.node) == Some(true) && supports(&target.node) != Some(false)
 }
 

@@ -41,9 +41,9 @@ const DECLINED_JOIN: Budget = Budget { declines: 1, ..JOIN };
 const DECLINED_DRAIN: Budget = Budget { drains: 1, declines: 1, ..NO_FAULTS };
 const WITHDRAWAL: Budget = Budget { withdrawals: 1, ..NO_FAULTS };
 
-const CURRENT: &str = "0.5.0+refills.complete-first";
-/// Three releases or states: one lacks entries, and one knows no refills.
-const MIXED: [&str; 3] = [CURRENT, "0.5.0+refills.complete-first.evicted", "0.4.0+tags"];
+const CURRENT: &str = "0.8.0+refills";
+/// One of these nodes lacks entries, and one takes no refills.
+const MIXED: [&str; 3] = [CURRENT, "0.8.0+refills.evicted", "0.8.0"];
 
 const fn scenario(name: &'static str, budget: Budget) -> Scenario {
     Scenario {

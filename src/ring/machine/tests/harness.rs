@@ -10,8 +10,8 @@ use uuid::Uuid;
 use super::world::brief;
 use crate::coord::Update;
 use crate::coord::{
-    CasError, Claim, ClaimState, Key, Lease, LeaseState, Member, MemberState, PlanMember, PlanRecord, Record, Revision,
-    RingConfig, WatchScope,
+    CasError, Claim, ClaimState, Key, Lease, LeaseState, Member, MemberFacts, MemberState, PlanMember, PlanRecord,
+    Record, Revision, RingConfig, WatchScope,
 };
 use crate::ring::event::Event;
 use crate::ring::io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId, RefillRequest};
@@ -60,7 +60,7 @@ pub(super) fn identity(node: NodeName, incarnation_id: Uuid, partitions: Partiti
         zone: None,
         weight: 1,
         http: None,
-        version: "0".to_owned(),
+        facts: MemberFacts::default(),
         replicates: false,
         former: None,
     }
@@ -101,7 +101,7 @@ pub(super) fn member(node: &str, start: u64, since: u64) -> (Key, Record) {
         zone: None,
         weight: 1,
         http: None,
-        version: "0".to_owned(),
+        facts: MemberFacts::default(),
         excluded: Vec::new(),
         replicates: false,
         return_ms: 0,
@@ -163,7 +163,7 @@ impl Harness {
     /// Like `with_replicas`, for a node that announces `version` and has this incarnation ID.
     pub(super) fn announcing(version: &str, incarnation_id: Uuid, records: Vec<(Key, Record)>) -> Self {
         let mut harness = Self::build(1, timing(), true, Generation::new(1));
-        harness.machine.state.identity.version = version.to_owned();
+        harness.machine.state.identity.facts = MemberFacts::from_version(version);
         harness.machine.state.identity.incarnation_id = incarnation_id;
         harness.join(records);
 
@@ -362,7 +362,7 @@ impl Harness {
             Action::CancelGrace { partition } => format!("cancel grace {partition}"),
             Action::WatchLeases(WatchScope::AllLeases) => "watch all leases".to_owned(),
             Action::WatchLeases(WatchScope::Leases(names)) => format!("watch leases {names:?}"),
-            Action::WatchLeases(WatchScope::Ring | WatchScope::Routes) => "watch ring".to_owned(),
+            Action::WatchLeases(WatchScope::Ring | WatchScope::Routes | WatchScope::Members) => "watch ring".to_owned(),
             Action::OpenGate(until) => format!("gate until {}", until.as_nanos() / 1_000_000),
             Action::CloseGate => "gate closed".to_owned(),
             Action::Park { partition, epoch } => format!("park {partition} e{epoch}"),

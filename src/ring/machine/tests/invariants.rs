@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::coord::{Claim, ClaimState, Lease, LeaseState, MemberFacts};
+use crate::coord::{Claim, ClaimState, Lease, LeaseState};
 use crate::ring::io::{Offer, OpId, RefillRequest};
 use crate::ring::machine::Machine;
-use crate::types::{Capability, Epoch, Incarnation, NodeId, NodeName, PartitionId};
+use crate::types::{Epoch, Incarnation, NodeId, NodeName, PartitionId};
 
 /// `Err` describes the violated invariant.
 pub(super) type Checked = Result<(), String>;
@@ -264,5 +264,5 @@ pub(super) fn check_lease_transition(
 
 /// Whether the machine runs a release that sends and accepts refills.
 pub(super) fn supports_refills(machine: &Machine) -> bool {
-    MemberFacts::decode(&machine.state.identity.version).has(Capability::Refills)
+    machine.state.identity.facts.takes_refills
 }

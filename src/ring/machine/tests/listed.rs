@@ -8,7 +8,8 @@ use uuid::Uuid;
 use super::harness::{Harness, LEASE_MS, PendingWrite, member, name};
 use super::replica_set::{HELD, claim, planned};
 use crate::coord::{
-    ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, LeaseState, Member, MemberState, OnLoss, Record, RingConfig,
+    ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, LeaseState, Member, MemberFacts, MemberState, OnLoss,
+    Record, RingConfig,
 };
 use crate::ring::io::{Input, YieldCause};
 use crate::ring::machine::generation::restore;
@@ -34,7 +35,7 @@ fn me() -> NodeId {
 fn member_of(id: &NodeId, change: impl FnOnce(&mut Member)) -> (Key, Record) {
     let (key, Record::Member(mut record)) = member(id.node.as_str(), 1, 1) else { panic!("a member") };
     record.incarnation = id.incarnation;
-    record.version = VERSION.to_owned();
+    record.facts = MemberFacts::from_version(VERSION);
     record.replicates = true;
 
     change(&mut record);
@@ -207,14 +208,10 @@ fn a_rebooted_node_with_the_last_write_waits_while_it_is_alone() {
 }
 
 #[test]
-fn no_second_node_is_awaited_at_eventual_or_beside_an_older_release() {
+fn no_second_node_is_awaited_at_eventual() {
     let mut eventual = after_crash_of_all(OnLoss::Wait);
     see_plan(&mut eventual, &[], config(Consistency::Eventual, OnLoss::Wait));
     assert_eq!(written(&eventual), (vec![me()], Vec::new()));
-
-    let mut mixed = after_crash_of_all(OnLoss::Wait);
-    mixed.see(member_of(&node(9, 1), |member| member.version = "0.7.0+tags.wal".to_owned()));
-    assert_eq!(written(&mixed), (vec![me()], Vec::new()));
 }
 
 #[test]

@@ -5,13 +5,17 @@ use super::replica_set::{HELD, all, caught_up, claim, plan_with_row, planned, ri
 use crate::coord::{Key, Member, MemberFacts, Record, RingConfig};
 use crate::ring::io::{Input, RefillOutcome, RefillRequest};
 
+fn facts(labels: &str) -> MemberFacts {
+    MemberFacts::from_version(&format!("0.8.0+{labels}"))
+}
+
 fn announcing(node: &str, since: u64, labels: &str) -> (Key, Record) {
     let (key, Record::Member(record)) = member(node, 1, since) else { unreachable!() };
-    (key, Record::Member(Member { version: format!("0.5.0+{labels}"), ..record }))
+    (key, Record::Member(Member { facts: facts(labels), ..record }))
 }
 
 fn announce_own(harness: &mut Harness, labels: &str) {
-    harness.feed(Input::Facts(MemberFacts::decode(&format!("0.5.0+{labels}"))));
+    harness.feed(Input::Facts(facts(labels)));
     harness.ack("member.n1");
 }
 
@@ -111,29 +115,7 @@ fn takes_over(row: &str, own_labels: &str, labels_of_n3: &str) -> bool {
 
 #[test]
 fn a_survivor_with_a_complete_replica_takes_over_before_the_planned_owner() {
-    assert!(!takes_over("n3,n1", "complete-first", "complete-first"));
-    assert!(takes_over("n3,n1", "complete-first", "complete-first.evicted"));
-    assert!(!takes_over("n1,n3", "complete-first.evicted", "complete-first"));
-}
-
-#[test]
-fn a_survivor_waits_for_an_older_release_only_if_that_release_would_take_over() {
-    assert!(!takes_over("n3,n1", "complete-first.evicted", "memory-9"));
-    assert!(takes_over("n1,n3", "complete-first.evicted", "memory-9"));
-    assert!(takes_over("n3,n1", "complete-first.evicted", "memory-9.evicted"));
-}
-
-#[test]
-fn the_memory_limit_is_announced_only_beside_release_0_4_and_only_if_none_is_higher() {
-    let announced_beside = |labels: &str| {
-        let mut harness = ring(claim(3, &all(), HELD), plan_with_row(1, "n2,n3,n1"));
-        harness.see(announcing("n3", 2, labels));
-        harness.machine.limit_to_announce(20)
-    };
-
-    assert_eq!(announced_beside("memory-16.evicted"), Some(20));
-    assert_eq!(announced_beside("memory-20"), Some(20));
-    assert_eq!(announced_beside("memory-24"), None);
-    assert_eq!(announced_beside("refills.memory-16"), None);
-    assert_eq!(announced_beside("refills"), None);
+    assert!(!takes_over("n3,n1", "", ""));
+    assert!(takes_over("n3,n1", "", "evicted"));
+    assert!(!takes_over("n1,n3", "evicted", ""));
 }

@@ -12,7 +12,7 @@ use crate::rpc::server::{Notice, Notices, ServerLimits, ServerParts, Unobserved}
 use crate::rpc::transport::mem::MemSwitch;
 use crate::rpc::wire::envelope::{CallHead, DedupHead, ReplyHead, open, seal};
 use crate::rpc::wire::{Bus, Subscription};
-use crate::service::{Gate, Service, Validity};
+use crate::service::{BuiltinHooks, FastPathHooks, Gate, Service, Validity};
 use crate::types::{
     Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process, RequestId,
     RingName,
@@ -24,8 +24,7 @@ const EPOCH: Epoch = Epoch::new(1);
 /// Responds with the key, after doing what the operation names.
 struct ScriptedService(Arc<Gate>);
 
-#[async_trait]
-impl Service for ScriptedService {
+impl FastPathHooks for ScriptedService {
     fn execute_now(&self, _: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
         response.extend_from_slice(&request.key);
 
@@ -43,6 +42,13 @@ impl Service for ScriptedService {
         }
 
         Some(ExecutedNow::Finished(Ok(())))
+    }
+}
+
+#[async_trait]
+impl Service for ScriptedService {
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        BuiltinHooks { fast_path: Some(self), ..BuiltinHooks::default() }
     }
 
     fn prepare(&self, _: &Grant, request: &Request) -> Option<Preparation> {

@@ -53,10 +53,6 @@ impl Relays {
 
     /// `None` if the response must come through a relay subject.
     pub(super) fn reserve(&self) -> Option<OwnedSemaphorePermit> {
-        if !self.table.has_inbox_relay() {
-            return None;
-        }
-
         Arc::clone(&self.permits).try_acquire_owned().ok()
     }
 

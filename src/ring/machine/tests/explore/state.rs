@@ -12,8 +12,8 @@ use super::coverage::Tally;
 use super::fingerprint::{self, EPOCHS, LEASES, OPS, REVISIONS, TIMES, VERSIONS};
 use super::shared_part::SharedPart;
 use crate::coord::{
-    CasError, Claim, ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, OnLoss, PlanRecord, Record, Revision,
-    RingConfig, Update, WatchScope,
+    CasError, Claim, ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, MemberFacts, OnLoss, PlanRecord, Record,
+    Revision, RingConfig, Update, WatchScope,
 };
 use crate::ring::io::{Input, Offer, OpId, RecoveryTerms, RefillRequest};
 use crate::ring::machine::Machine;
@@ -267,7 +267,7 @@ pub(super) fn follows(scope: &WatchScope, node: &NodeName) -> bool {
     match scope {
         WatchScope::AllLeases => true,
         WatchScope::Leases(names) => names.contains(node),
-        WatchScope::Ring | WatchScope::Routes => false,
+        WatchScope::Ring | WatchScope::Routes | WatchScope::Members => false,
     }
 }
 
@@ -455,7 +455,7 @@ impl State {
         let storage_id = if self.scenario.has_disks { index as u64 + 1 } else { 0 };
         let identity = Identity {
             weight: if index + 1 == NODES { self.scenario.weight } else { 1 },
-            version: self.scenario.versions.map_or("", |versions| versions[index]).to_owned(),
+            facts: MemberFacts::from_version(self.scenario.versions.map_or("", |versions| versions[index])),
             replicates: self.scenario.versions.is_some(),
             ..identity(node.name.clone(), Uuid::from_u64_pair(storage_id, incarnation), PARTITIONS)
         };

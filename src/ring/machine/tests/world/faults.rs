@@ -8,6 +8,7 @@ use super::checker::Checked;
 use super::process::{WorldPartition, WorldProcess};
 use super::replication::SimReplica;
 use super::{LEASE, MS, World, WorldEvent};
+use crate::coord::MemberFacts;
 use crate::ring::io::Input;
 use crate::ring::machine::Machine;
 use crate::ring::machine::tests::harness::identity;
@@ -213,7 +214,8 @@ impl World {
 
         let incarnation_id = Incarnation::id_with_lease(Uuid::from_u128(self.rng.random()), self.timing.lease);
         let plain = identity(self.processes[process].name.clone(), incarnation_id, self.partitions);
-        let identity = Identity { version: self.choose_version().to_owned(), replicates: self.replicates, ..plain };
+        let facts = MemberFacts::from_version(self.choose_version());
+        let identity = Identity { facts, replicates: self.replicates, ..plain };
 
         let lags = std::array::from_fn(|_| one_of(&mut self.rng, &[2, 2, 20, 200, 800]) * MS);
         let node = &mut self.processes[process];

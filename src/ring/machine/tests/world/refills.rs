@@ -1,16 +1,15 @@
-//! Mixed releases, refills, declined handoffs and withdrawals, and the readings that a driver passes to its machine.
+//! Nodes with and without refills, declined handoffs and withdrawals, and the readings that a driver passes to its machine.
 
 use rand::RngExt;
 
 use super::super::invariants::{Checked, supports_refills};
 use super::faults::{Fault, one_of};
 use super::{LEASE, MS, World, WorldEvent};
-use crate::coord::MemberFacts;
 use crate::ring::io::{Input, RefillOutcome, RefillRequest};
 use crate::types::NodeId;
 
-const CURRENT: &str = "0.5.0+refills.complete-first";
-const WITHOUT_REFILLS: &str = "0.4.0+tags";
+const CURRENT: &str = "0.8.0+refills";
+const WITHOUT_REFILLS: &str = "0.8.0";
 
 impl World {
     pub(super) fn mix_releases(&mut self) {
@@ -42,7 +41,7 @@ impl World {
         let session = node.session;
         let Some(machine) = &node.machine else { return Ok(()) };
 
-        let mut facts = MemberFacts::decode(&machine.state.identity.version);
+        let mut facts = machine.state.identity.facts.clone();
         facts.memory.has_incomplete_replica ^= true;
         facts.memory.is_full = self.rng.random();
 

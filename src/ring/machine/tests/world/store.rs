@@ -71,6 +71,7 @@ fn follows(scope: &WatchScope, key: &Key) -> bool {
     match (scope, key) {
         (WatchScope::Ring, key) => !matches!(key, Key::Lease(_)),
         (WatchScope::Routes, key) => matches!(key, Key::Meta | Key::Own(_)),
+        (WatchScope::Members, key) => matches!(key, Key::Member(_)),
         (WatchScope::AllLeases, key) => matches!(key, Key::Lease(_)),
         (WatchScope::Leases(names), Key::Lease(node)) => names.contains(node),
         (WatchScope::Leases(_), _) => false,

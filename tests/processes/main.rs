@@ -73,6 +73,8 @@ mod servers;
 mod sqlite_stores;
 mod stateful_members;
 mod stateful_messages;
+#[cfg(target_os = "linux")]
+mod stored_data;
 mod streams;
 mod tokens;
 mod traces;

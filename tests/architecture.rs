@@ -45,10 +45,16 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),
     ("consumer", &["types", "connect", "coord", "service", "rpc", "node", "health", "testing"]),
     ("state", &["types", "connect", "service", "rpc", "node", "health", "consumer", "testing"]),
-    ("sidecar", &["types", "host", "service", "rpc", "node", "consumer", "state"]),
+    (
+        "sidecar",
+        &[
+            "types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "consumer", "state",
+            "http",
+        ],
+    ),
     ("sql", &["types", "host", "service", "cache"]),
     ("admin", &["types", "connect", "coord", "ring::plan", "rpc"]),
-    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "sidecar", "state"]),
+    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "state"]),
     (
         "cli",
         &[

@@ -32,7 +32,7 @@ const EXIT_LIMIT: Duration = Duration::from_secs(60);
 /// Latency must stay normal for this long to count as recovered.
 const STABLE_TIME: Duration = Duration::from_secs(2);
 /// The program's default, which the test harness otherwise turns off.
-const SUPERVISED: (&str, &str) = ("NATS_RING_WATCHED", "true");
+const SUPERVISED: (&str, &str) = ("NATS_RING_SUPERVISE", "true");
 
 struct Load {
     /// The offered load of each step, as a multiple of what fits.

@@ -21,11 +21,6 @@ const AFTER_LONG_HELP: &str = "\
 Precedence: flags, then environment variables, the --config file, the NATS context and the defaults.
 Long flags also work with one dash: -node node-1.
 
-Old names:
-  --keep, NATS_RING_KEEP               same as --data-dir
-  --keep-every, NATS_RING_KEEP_EVERY   same as --snapshot-interval
-  --watched, NATS_RING_WATCHED         same as --supervise
-
 Examples:
   nats-server -js                          # start NATS in another terminal
   nats-ring --node node-1 --http :8081     # start a ring with one node

@@ -14,7 +14,7 @@ use crate::cli::common::exit::CliError;
 use crate::cli::common::output::{CommandResult, Output, Stop, Table, one_line};
 use crate::cli::common::{login, runtime};
 use crate::config::{
-    Config, ExtendedConfig, ResolvedSettings, SETTINGS, Setting, SettingOrigin, SettingScope, Settings, StoreSettings,
+    Config, NatsSettings, ResolvedSettings, SETTINGS, Setting, SettingOrigin, SettingScope, StoreSettings,
     variable_name, with_context,
 };
 use crate::host::{redact, text_file};
@@ -95,8 +95,8 @@ fn checked_rows(
         serve::reject_sidecar_settings(&settings)?;
     }
 
-    let (config, extended) = serve::node_config(&settings, serve::ContainerUse::Node)?;
-    warnings.extend(check_files(&config, &extended)?);
+    let config = serve::node_config(&settings, serve::ContainerUse::Node)?;
+    warnings.extend(check_files(&config)?);
 
     let with_context = with_context(settings.basic()?)?;
     let mut rows =
@@ -106,7 +106,7 @@ fn checked_rows(
     }
 
     let from_file = from_file(&settings);
-    for (index, (settings, store)) in settings.stores.iter().zip(&extended.stores).enumerate() {
+    for (index, (settings, store)) in settings.stores.iter().zip(&config.stores).enumerate() {
         let database = stores::check(store)?;
         rows.extend(StoreSettings::NAMES.map(|name| {
             let given = if name == "url" { Some(database.as_str()) } else { settings.get(name) };
@@ -129,18 +129,18 @@ fn is_sidecar(settings: &ResolvedSettings) -> bool {
 }
 
 /// Checks the URLs and files that a node first uses when it starts. Returns warnings.
-fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>, CliError> {
+fn check_files(config: &Config) -> Result<Vec<String>, CliError> {
     let options = login::connect_options(&config.nats, config.wait)?;
     runtime::block_on(async { Ok::<_, CliError>(options.check().await?) })?;
 
-    serve::http_tls(extended)?;
+    serve::http_tls(config)?;
 
-    if let Some(folder) = &config.keep {
+    if let Some(folder) = &config.data_dir {
         check_creatable(folder).map_err(|error| StartError::data_dir(folder, &error))?;
     }
 
     #[cfg(feature = "otlp-exporter")]
-    if let Some(url) = &extended.otlp {
+    if let Some(url) = &config.otlp {
         return serve::otlp::check(url);
     }
 
@@ -168,10 +168,10 @@ fn from_file(settings: &ResolvedSettings) -> SettingSource {
 fn setting_row(
     setting: &Setting,
     settings: &ResolvedSettings,
-    with_context: &Settings,
+    with_context: &NatsSettings,
 ) -> Result<SettingRow, CliError> {
     let name = setting.name.to_owned();
-    let Some(value) = settings.text(&name)?.or_else(|| with_context.get(&name).map(str::to_owned)) else {
+    let Some(value) = settings.text(&name)?.or_else(|| with_context.get(&name)) else {
         return default_row(setting, settings);
     };
 
@@ -179,7 +179,7 @@ fn setting_row(
         Some(SettingOrigin::Flag(flag)) => SettingSource { kind: "flag", origin: Some(flag) },
         Some(SettingOrigin::Variable(variable)) => SettingSource { kind: "variable", origin: Some(variable) },
         Some(SettingOrigin::File) => from_file(settings),
-        None => SettingSource { kind: "context", origin: with_context.context.clone() },
+        None => SettingSource { kind: "context", origin: with_context.get("context") },
     };
 
     Ok(SettingRow { name, value: Some(masked(setting, &value)), source })

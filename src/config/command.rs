@@ -3,7 +3,6 @@
 use super::error::ConfigError;
 use super::layers::{ResolvedSettings, SettingOrigin, SettingSources, is_login};
 use super::setting::SettingGroup;
-use super::settings::Settings;
 use super::{nats_context, parse};
 use crate::host::redact;
 
@@ -57,7 +56,7 @@ fn check_context(settings: &ResolvedSettings) -> Result<Option<String>, ConfigEr
 
 /// Whether the context names servers, and none of them is among those of `nats`.
 fn has_other_servers(settings: &ResolvedSettings) -> Result<bool, ConfigError> {
-    let of_context = nats_context::with_context(Settings { nats: None, ..settings.basic()? })?.nats;
+    let of_context = nats_context::context_below(&settings.basic()?)?.get("nats");
     let Some(of_context) = parse::optional("nats", of_context, parse::servers)? else { return Ok(false) };
 
     let in_use = settings.value("nats", parse::servers)?;

@@ -4,15 +4,15 @@
 //! nodes' settings file without access to the secrets that only the nodes need.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use config::{Map, Source, Value};
 use parking_lot::Mutex;
 
 use super::error::ConfigError;
+use super::nats_settings::NatsSettings;
 use super::secret_file::secret_or_file;
-use super::setting::{Setting, variable_name};
-use super::settings::Settings;
+use super::setting::{Setting, SettingGroup, SettingScope, variable_name};
 use super::store::{self, StoreConfig, StoreSettings};
 use super::table::{SETTINGS, find_setting};
 use super::{file, parse};
@@ -25,12 +25,15 @@ const LOGIN_METHODS: [&[&[&str]]; 2] = [
 
 /// The inputs of one command. Values stand under the name by which they were given.
 #[derive(Clone, Default)]
-pub(crate) struct SettingSources {
-    pub(crate) flags: BTreeMap<String, String>,
-    pub(crate) variables: BTreeMap<String, String>,
-    pub(crate) file: Option<PathBuf>,
+pub struct SettingSources {
+    /// The values of flags, by their names without dashes.
+    pub flags: BTreeMap<String, String>,
+    /// The values of environment variables, by the names of their flags.
+    pub variables: BTreeMap<String, String>,
+    /// A TOML, YAML or JSON file. The extension selects the format.
+    pub file: Option<PathBuf>,
     /// Replaces the defaults of the table.
-    pub(crate) defaults: BTreeMap<String, String>,
+    pub defaults: BTreeMap<String, String>,
 }
 
 impl SettingSources {
@@ -39,9 +42,11 @@ impl SettingSources {
         self.flags.contains_key(name) || self.variables.contains_key(name)
     }
 
+    /// Reads the file, and merges the sources.
+    ///
     /// # Errors
     /// Fails if the settings file cannot be used.
-    pub(crate) fn resolve(self) -> Result<ResolvedSettings, ConfigError> {
+    pub fn resolve(self) -> Result<ResolvedSettings, ConfigError> {
         let (from_file, stores) = self.file.as_deref().map(file::read).transpose()?.unwrap_or_default();
 
         let merged = config::Config::builder()
@@ -109,7 +114,7 @@ pub(crate) enum SettingOrigin {
 }
 
 /// The winning value of each setting, as unvalidated text.
-pub(crate) struct ResolvedSettings {
+pub struct ResolvedSettings {
     values: Map<String, Value>,
     /// The secrets that have been read. Their files may be pipes, which can be read only once.
     secrets: Mutex<BTreeMap<&'static str, Result<Option<String>, ConfigError>>>,
@@ -121,7 +126,7 @@ impl ResolvedSettings {
     /// The value that was given under any name of the setting.
     ///
     /// # Errors
-    /// Fails if the file with a secret cannot be used, or if two names have different values.
+    /// Fails if the file with a secret cannot be used.
     pub(crate) fn text(&self, name: &str) -> Result<Option<String>, ConfigError> {
         let Some(setting) = find_setting(name) else { return Ok(None) };
         let value = self.given_as(setting.name);
@@ -132,13 +137,7 @@ impl ResolvedSettings {
             return secrets.entry(setting.name).or_insert_with(read).clone();
         }
 
-        let Some(old_name) = setting.old_name else { return Ok(value) };
-        match (value, self.given_as(old_name)) {
-            (Some(new), Some(old)) if !parse::is_same_value(setting, &new, &old) => {
-                Err(self.conflict(setting.name, &new, old_name, &old))
-            }
-            (new, old) => Ok(new.or(old)),
-        }
+        Ok(value)
     }
 
     /// Fails if [`Self::text`] fails for any setting.
@@ -168,9 +167,17 @@ impl ResolvedSettings {
         find_setting(name)?.names().find_map(|name| self.origin_as(name))
     }
 
-    /// The values that the public [`Settings`] has fields for.
-    pub(crate) fn basic(&self) -> Result<Settings, ConfigError> {
-        Settings::from_lookup(|name| self.text(name))
+    /// The settings of the connection to NATS.
+    pub(crate) fn basic(&self) -> Result<NatsSettings, ConfigError> {
+        let mut given = NatsSettings::default();
+
+        for setting in SETTINGS {
+            if setting.group == SettingGroup::Nats && setting.scope == SettingScope::Everywhere {
+                given.set(setting.name, self.text(setting.name)?);
+            }
+        }
+
+        Ok(given)
     }
 
     /// Validates the backing databases.
@@ -195,38 +202,5 @@ impl ResolvedSettings {
             "file" => Some(SettingOrigin::File),
             _ => None,
         }
-    }
-
-    fn conflict(&self, new_name: &str, new: &str, old_name: &'static str, old: &str) -> ConfigError {
-        let spelling = |name: &str| match self.origin_as(name) {
-            Some(SettingOrigin::Flag(spelling) | SettingOrigin::Variable(spelling)) => spelling,
-            _ => name.to_owned(),
-        };
-        let reason = format!(
-            "{} is '{}' but {}, the old name of the same setting, is '{}': remove one of them",
-            spelling(new_name),
-            new.escape_debug(),
-            spelling(old_name),
-            old.escape_debug(),
-        );
-
-        match (self.origin_as(new_name), &self.file) {
-            (Some(SettingOrigin::File), Some(file)) => ConfigError::File { file: file.clone(), reason },
-            _ => ConfigError::Invalid { field: old_name, given: parse::quoted(new), limit: reason },
-        }
-    }
-}
-
-impl Settings {
-    /// Reads a TOML, YAML or JSON file. The extension selects the format.
-    ///
-    /// # Errors
-    /// Returns [`ConfigError::File`] if the file cannot be read or parsed, or has an unknown key or a null secret.
-    /// Returns [`ConfigError::Invalid`] if it names a file with a secret that cannot be used.
-    pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
-        let settings = SettingSources { file: Some(path.to_owned()), ..SettingSources::default() }.resolve()?;
-
-        settings.check_sources()?;
-        settings.basic()
     }
 }

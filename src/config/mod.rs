@@ -1,39 +1,40 @@
 //! Validated configuration of the program.
 //!
-//! [`Settings`] holds the raw strings from flags, environment and file, merged by precedence. `Config::new` turns them
+//! [`SettingSources`] merges the raw strings from flags, environment and file by precedence. `Config::new` turns them
 //! into a [`Config`], or a [`ConfigError`] that names the field, the value and the accepted range.
 //!
 //! Start at `table`, which lists every `setting`, and `layers`, which merges their sources. `file` (with `document`) and
 //! `nats_context` (with `context_values`) read two of the sources, and `secret_file` reads a secret. `parse` checks
-//! single values. `node`, `nats`, `store` and `extended` validate the settings of a node. `command` has the
-//! additional rules for client commands.
+//! single values. `node`, `nats` (with `nats_settings`), `http_login` and `store` validate the settings of a node.
+//! `command` has the additional rules for client commands.
 
 mod command;
 mod context_values;
 pub(crate) mod document;
 mod error;
-mod extended;
 mod file;
+mod http_login;
 mod layers;
 mod nats;
 mod nats_context;
+mod nats_settings;
 mod node;
 pub(crate) mod parse;
 mod secret_file;
 mod setting;
-mod settings;
 mod store;
 mod table;
 
 pub(crate) use command::resolve_for_command;
 pub use error::ConfigError;
-pub(crate) use extended::{ExtendedConfig, HttpLogin};
-pub(crate) use layers::{ResolvedSettings, SettingOrigin, SettingSources};
+pub(crate) use http_login::HttpLogin;
+pub(crate) use layers::SettingOrigin;
+pub use layers::{ResolvedSettings, SettingSources};
 pub use nats::{NatsConfig, NatsLogin, NatsTls};
 pub(crate) use nats_context::with_context;
+pub(crate) use nats_settings::NatsSettings;
 pub use node::{Config, LogFormat};
 pub(crate) use setting::{Setting, SettingGroup, SettingScope, VARIABLE_PREFIX, ValueKind, variable_name};
-pub use settings::Settings;
 pub(crate) use store::{Lookup, StoreConfig, StoreMode, StoreSettings};
 pub use table::DEFAULT_NATS;
 pub(crate) use table::{SETTINGS, find_setting};

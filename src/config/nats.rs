@@ -1,13 +1,13 @@
 //! NATS settings shared by all commands: servers, credentials and TLS.
 //!
-//! [`NatsConfig`] is built from the merged [`Settings`]. Unset values come from the named `nats` CLI context, if any.
+//! [`NatsConfig`] is built from the merged settings. Unset values come from the named `nats` CLI context, if any.
 //! Invalid values give a [`ConfigError`].
 
 use std::fmt;
 use std::path::PathBuf;
 
 use super::error::ConfigError;
-use super::settings::Settings;
+use super::nats_settings::NatsSettings;
 use super::{nats_context, parse};
 use crate::host::text_file;
 
@@ -85,50 +85,54 @@ impl NatsConfig {
     ///
     /// # Errors
     /// Returns a [`ConfigError`] for the first invalid setting.
-    pub fn new(settings: Settings) -> Result<Self, ConfigError> {
+    pub(crate) fn new(settings: NatsSettings) -> Result<Self, ConfigError> {
         let settings = nats_context::with_context(settings)?;
-        let client_certificate = match (settings.nats_cert.as_deref(), settings.nats_key.as_deref()) {
+        let client_certificate = match (settings.get("nats-cert"), settings.get("nats-key")) {
             (Some(certificate), Some(key)) => {
-                Some((parse::key_file("nats-cert", certificate)?, parse::key_file("nats-key", key)?))
+                Some((parse::key_file("nats-cert", &certificate)?, parse::key_file("nats-key", &key)?))
             }
             (None, None) => None,
             _ => return Err(ConfigError::HalfCertificate),
         };
 
         let tls = NatsTls {
-            ca_file: settings.nats_ca.as_deref().map(|file| parse::key_file("nats-ca", file)).transpose()?,
+            ca_file: settings.get("nats-ca").as_deref().map(|file| parse::key_file("nats-ca", file)).transpose()?,
             client_certificate,
-            first: parse::setting("nats-tls-first", settings.nats_tls_first.clone(), parse::boolean)?,
+            first: parse::setting("nats-tls-first", settings.get("nats-tls-first"), parse::boolean)?,
         };
 
         Ok(Self {
             login: login(&settings)?,
             tls,
-            inbox_prefix: parse::optional("nats-inbox-prefix", settings.nats_inbox_prefix, parse::inbox_prefix)?,
-            servers: parse::setting("nats", settings.nats, parse::servers)?,
+            inbox_prefix: parse::optional("nats-inbox-prefix", settings.get("nats-inbox-prefix"), parse::inbox_prefix)?,
+            servers: parse::setting("nats", settings.get("nats"), parse::servers)?,
         })
     }
 }
 
 /// Returns the credentials. At most one authentication method may be set, and it must be complete.
-fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
-    let user = match (&settings.nats_user, &settings.nats_password) {
-        (Some(user), Some(password)) => {
-            Some(NatsLogin::UserPassword { user: user.clone(), password: password.clone() })
-        }
+fn login(settings: &NatsSettings) -> Result<NatsLogin, ConfigError> {
+    let user = match (settings.get("nats-user"), settings.get("nats-password")) {
+        (Some(user), Some(password)) => Some(NatsLogin::UserPassword { user, password }),
         (None, None) => None,
         _ => return Err(ConfigError::Credentials("set both nats-user and nats-password")),
     };
 
-    let token = settings.nats_token.clone().map(NatsLogin::Token);
+    let token = settings.get("nats-token").map(NatsLogin::Token);
     let file = |field, text: &str| {
         if text_file::is_embedded(text.as_ref()) { Ok(text.into()) } else { parse::key_file(field, text) }
     };
 
-    let creds =
-        settings.nats_creds.as_deref().map(|text| file("nats-creds", text).map(NatsLogin::CredsFile)).transpose()?;
-    let nkey =
-        settings.nats_nkey.as_deref().map(|text| file("nats-nkey", text).map(NatsLogin::NkeySeedFile)).transpose()?;
+    let creds = settings
+        .get("nats-creds")
+        .as_deref()
+        .map(|text| file("nats-creds", text).map(NatsLogin::CredsFile))
+        .transpose()?;
+    let nkey = settings
+        .get("nats-nkey")
+        .as_deref()
+        .map(|text| file("nats-nkey", text).map(NatsLogin::NkeySeedFile))
+        .transpose()?;
     let mut methods = [user, token, creds, nkey].into_iter().flatten();
 
     match (methods.next(), methods.next()) {

@@ -1,4 +1,4 @@
-//! Reads a `nats` CLI context as the source of [`Settings`] with the lowest precedence.
+//! Reads a `nats` CLI context as the source of settings with the lowest precedence.
 //!
 //! The file is `$XDG_CONFIG_HOME/nats/context/<name>.json`, or the same path under `~/.config`. A context with
 //! unsupported fields is rejected, because applying part of it could connect to the wrong server or as the wrong user.
@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::context_values;
 use super::error::ConfigError;
-use super::settings::Settings;
+use super::nats_settings::NatsSettings;
 use crate::host::{redact, text_file};
 
 /// File format of `nats context`, without the fields that do not affect the connection.
@@ -37,18 +37,23 @@ struct Context {
     windows_cert_store: String,
 }
 
-/// Fills the unset values from the context that `settings` names, if any.
+/// Fills the unset values from the context that `given` names, if any.
 ///
 /// # Errors
 /// Returns [`ConfigError::Context`] if the context cannot be used.
-pub(crate) fn with_context(settings: Settings) -> Result<Settings, ConfigError> {
-    let Some(name) = &settings.context else { return Ok(settings) };
-    let from_context = read(name, &settings)?;
-    Ok(settings.or(from_context))
+pub(crate) fn with_context(given: NatsSettings) -> Result<NatsSettings, ConfigError> {
+    let from_context = context_below(&given)?;
+
+    Ok(given.or(from_context))
+}
+
+/// The values of the context that `upper` names, if any. They include no login that would conflict with its own.
+pub(super) fn context_below(upper: &NatsSettings) -> Result<NatsSettings, ConfigError> {
+    upper.get("context").map_or_else(|| Ok(NatsSettings::default()), |name| read(&name, upper))
 }
 
 /// Reads the named context as the layer below `upper`.
-fn read(name: &str, upper: &Settings) -> Result<Settings, ConfigError> {
+fn read(name: &str, upper: &NatsSettings) -> Result<NatsSettings, ConfigError> {
     let context_error = |reason: String| ConfigError::Context { name: redact::value(name), reason };
     let file = context_path(name).map_err(context_error)?;
     let text = text_file::read(&file).map_err(|error| {
@@ -106,52 +111,52 @@ impl Context {
     }
 
     /// Skips the references that `upper` overrides, because they need not resolve on this machine.
-    fn settings(self, upper: &Settings) -> Result<Settings, String> {
+    fn settings(self, upper: &NatsSettings) -> Result<NatsSettings, String> {
         let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
-        let path = |field, text: &str, upper: &Option<String>| match upper {
-            Some(_) => Ok(None),
-            None => resolve(field, text, context_values::path).map(non_empty),
-        };
+        let mut settings = self.login(upper)?;
 
-        let login = self.login(upper)?;
-        Ok(Settings {
-            nats: non_empty(self.url),
-            nats_ca: path("ca", &self.ca, &upper.nats_ca)?,
-            nats_cert: path("cert", &self.cert, &upper.nats_cert)?,
-            nats_key: path("key", &self.key, &upper.nats_key)?,
-            nats_tls_first: self.tls_first.then(|| true.to_string()),
-            nats_inbox_prefix: non_empty(self.inbox_prefix),
-            ..login
-        })
+        for (name, field, text) in
+            [("nats-ca", "ca", &self.ca), ("nats-cert", "cert", &self.cert), ("nats-key", "key", &self.key)]
+        {
+            if !upper.has(name) {
+                settings.set(name, non_empty(resolve(field, text, context_values::path)?));
+            }
+        }
+
+        settings.set("nats", non_empty(self.url));
+        settings.set("nats-tls-first", self.tls_first.then(|| true.to_string()));
+        settings.set("nats-inbox-prefix", non_empty(self.inbox_prefix));
+
+        Ok(settings)
     }
 
     /// If several authentication methods are set, picks the same one as the `nats` CLI.
-    fn login(&self, upper: &Settings) -> Result<Settings, String> {
-        let mut login = Settings::default();
-        let upper_has_user = upper.nats_user.is_some() || upper.nats_password.is_some();
+    fn login(&self, upper: &NatsSettings) -> Result<NatsSettings, String> {
+        let mut login = NatsSettings::default();
+        let upper_has_user = upper.has("nats-user") || upper.has("nats-password");
         if upper.has_token_or_file() || upper_has_user && self.user.is_empty() {
             return Ok(login);
         }
 
         if !self.user.is_empty() {
-            login.nats_user = Some(self.user.clone());
+            login.set("nats-user", self.user.clone());
 
-            if upper.nats_password.is_none() {
+            if !upper.has("nats-password") {
                 // A user without a password has an empty one.
-                login.nats_password = Some(resolve("password", &self.password, context_values::secret)?);
+                login.set("nats-password", resolve("password", &self.password, context_values::secret)?);
             }
         } else if !self.creds.is_empty() {
-            login.nats_creds = Some(resolve("creds", &self.creds, context_values::credentials_file)?);
+            login.set("nats-creds", resolve("creds", &self.creds, context_values::credentials_file)?);
         } else if !self.nkey.is_empty() {
-            login.nats_nkey = Some(resolve("nkey", &self.nkey, context_values::credentials_file)?);
+            login.set("nats-nkey", resolve("nkey", &self.nkey, context_values::credentials_file)?);
         } else if !self.user_jwt.is_empty() {
             let jwt = resolve("user_jwt", &self.user_jwt, context_values::secret)?;
             let seed = resolve("user_seed", &self.user_seed, context_values::secret)?;
             let creds = creds_block("NATS USER JWT", &jwt) + &creds_block("USER NKEY SEED", &seed);
 
-            login.nats_creds = Some(text_file::embed(&creds));
+            login.set("nats-creds", text_file::embed(&creds));
         } else if !self.token.is_empty() {
-            login.nats_token = Some(resolve("token", &self.token, context_values::secret)?);
+            login.set("nats-token", resolve("token", &self.token, context_values::secret)?);
         }
 
         Ok(login)

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytesize::ByteSize;
 
 use super::error::ConfigError;
-use super::setting::{Setting, ValueKind};
 use super::table::find_setting;
 use crate::host::redact::{self, HIDDEN};
 use crate::types::{Consistency, Factor, KeyHash, NAME_MAX_BYTES, OnLoss, PartitionCount};
@@ -59,7 +58,7 @@ pub(super) fn optional<T>(
 }
 
 /// Parses trimmed text, converting a failure into `ConfigError::Invalid`.
-pub(super) fn checked<T>(
+pub(crate) fn checked<T>(
     field: &'static str,
     text: &str,
     parse: impl FnOnce(&str) -> Parsed<T>,
@@ -143,13 +142,6 @@ pub(crate) fn boolean(text: &str) -> Parsed<bool> {
     }
 }
 
-/// Whether the values given under a setting's new and old names are equivalent.
-pub(super) fn is_same_value(setting: &Setting, a: &str, b: &str) -> bool {
-    let a = a.trim();
-    let b = b.trim();
-    a == b || setting.kind == ValueKind::Boolean && boolean(a).is_ok_and(|a| boolean(b) == Ok(a))
-}
-
 /// One or more subject tokens, none of them a wildcard.
 pub(super) fn inbox_prefix(text: &str) -> Parsed<String> {
     let token =
@@ -211,7 +203,7 @@ pub(crate) fn duration(text: &str, expected: impl Display, range: impl RangeBoun
     }
 }
 
-pub(super) fn memory(text: &str) -> Parsed<u64> {
+pub(crate) fn memory(text: &str) -> Parsed<u64> {
     // `ByteSize` parses a size that overflows as `u64::MAX`, so that value is rejected.
     let size = text.parse::<ByteSize>().ok().filter(|size| *size >= MEMORY_MIN && size.as_u64() < u64::MAX);
     size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 16MiB, such as 1GiB or 512MB".to_owned())

@@ -44,7 +44,6 @@ pub(crate) enum ValueKind {
 pub(crate) struct Setting {
     /// The flag without its dashes, and the key in a file.
     pub(crate) name: &'static str,
-    pub(crate) old_name: Option<&'static str>,
     /// If the value is a secret, the name under which a file with that secret can be given.
     pub(crate) secret_file: Option<&'static str>,
     pub(crate) group: SettingGroup,
@@ -61,7 +60,6 @@ impl Setting {
     pub(super) const fn new(name: &'static str, group: SettingGroup, scope: SettingScope) -> Self {
         Self {
             name,
-            old_name: None,
             secret_file: None,
             group,
             scope,
@@ -85,10 +83,6 @@ impl Setting {
         Self { secret_file: Some(secret_file), ..self }
     }
 
-    pub(super) const fn formerly(self, old_name: &'static str) -> Self {
-        Self { old_name: Some(old_name), ..self }
-    }
-
     pub(super) const fn default(self, value: &'static str) -> Self {
         Self { default: Some(value), ..self }
     }
@@ -99,7 +93,7 @@ impl Setting {
 
     /// All names under which the setting can be given, its own first.
     pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
-        [Some(self.name), self.old_name, self.secret_file].into_iter().flatten()
+        [Some(self.name), self.secret_file].into_iter().flatten()
     }
 
     pub(crate) fn is_secret(&self) -> bool {

@@ -153,11 +153,9 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .default("0s"),
     Setting::new("data-dir", Persistence, ReplicatingNode)
         .help("DIR", "Save this node's replicas here on shutdown (unencrypted) and load them at startup")
-        .formerly("keep")
         .described_default("none"),
     Setting::new("snapshot-interval", Persistence, ReplicatingNode)
         .help("DURATION", "Survive crashes: log to --data-dir, and take a snapshot at least this often, 10s to 1h")
-        .formerly("keep-every")
         .described_default("off"),
     Setting::new("supervise", Ring, AnyNode)
         .help(
@@ -166,7 +164,6 @@ pub(crate) const SETTINGS: &[Setting] = &[
              to expire. Does not restart the node",
         )
         .kind(Boolean)
-        .formerly("watched")
         .default("true"),
     Setting::new("life-file", Ring, AnyNode)
         .help("FILE", "File that records the node's current incarnation, for `nats-ring ended`")

@@ -15,21 +15,15 @@
 //! 4. `router`: the routes ([`app`]), [`BrowserPolicy`], authentication and the request timeout.
 //! 5. `server`: the listener ([`bind`], [`serve`]), TLS and graceful shutdown.
 
-mod handlers;
-mod introspection;
-mod protocol;
-mod router;
+pub(crate) mod handlers;
+pub(crate) mod introspection;
+pub(crate) mod protocol;
+pub(crate) mod router;
 mod server;
 #[cfg(feature = "cli")]
 mod ui;
 
-#[cfg(feature = "cli")]
-pub(crate) use handlers::sidecar::SidecarState;
-#[cfg(feature = "cli")]
-pub(crate) use handlers::stateful::StatefulState;
 pub use handlers::{AppState, WatchHub};
-#[cfg(feature = "cli")]
-pub(crate) use introspection::sidecar::SidecarQueries;
 pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
 #[cfg(feature = "cli")]
 pub(crate) use protocol::rights::{Rights, TokenRole};

@@ -8,8 +8,9 @@
 //!
 //! `stateful` is the alternative for a worker whose state the ring keeps. Both kinds exchange requests with an
 //! `instance` through a `link` and its `pool`, use `suspects` to find the work that crashes a worker, and `json` to
-//! encode messages.
+//! encode messages. `api` has the endpoints that callers use.
 
+pub(crate) mod api;
 mod body_label;
 mod caller;
 mod contract;

@@ -84,8 +84,8 @@ impl NodeProcess {
     /// Like `spawn_command`, but also appends the full log to `file`.
     pub fn spawn_logging(name: &str, mut command: Command, file: Option<&Path>) -> Self {
         // Run without the supervising process unless the test chooses otherwise, so that signals reach the node itself.
-        if !command.get_envs().any(|(name, _)| name == "NATS_RING_WATCHED") {
-            command.env("NATS_RING_WATCHED", "false");
+        if !command.get_envs().any(|(name, _)| name == "NATS_RING_SUPERVISE") {
+            command.env("NATS_RING_SUPERVISE", "false");
         }
 
         command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

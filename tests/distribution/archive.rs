@@ -114,7 +114,7 @@ async fn wait_for_three_replicas(node: &NodeProcess) {
     eventually(LIMIT, "every partition has three replicas", || async {
         let ring = Http::new().get(&url).await?.json();
         let partitions = ring["partitions"].as_array().cloned().unwrap_or_default();
-        let replicated = partitions.iter().filter(|row| row["replicas"].as_array().is_some_and(|all| all.len() == 3));
+        let replicated = partitions.iter().filter(|row| row["in_sync"].as_array().is_some_and(|all| all.len() == 3));
 
         if replicated.count() == 64 { Ok(()) } else { Err(ring.to_string()) }
     })

@@ -141,7 +141,7 @@ impl Sandbox {
     /// Starts a node with its supervisor, which the tests' harness would otherwise turn off.
     pub fn start_node(&self, name: &str, words: &[String]) -> NodeProcess {
         let mut command = self.command(words);
-        command.env("NATS_RING_WATCHED", "true");
+        command.env("NATS_RING_SUPERVISE", "true");
 
         NodeProcess::spawn_command(name, command)
     }

@@ -101,7 +101,7 @@ async fn entries_survive_nats_restarting_with_an_older_or_empty_disk() {
 async fn entries_survive_a_graceful_restart_of_all_nodes() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let flags = [FAST, &["--keep", folder.path().to_str().unwrap()]].concat();
+    let flags = [FAST, &["--data-dir", folder.path().to_str().unwrap()]].concat();
     let names = ["node-1", "node-2", "node-3"];
     let nodes = start(&server.url(), &names, &flags).await;
 
@@ -123,7 +123,7 @@ async fn entries_survive_a_graceful_restart_of_all_nodes() {
 async fn writes_and_deletes_survive_killing_all_nodes() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "10s"]].concat();
+    let flags = [FAST, &["--data-dir", folder.path().to_str().unwrap(), "--snapshot-interval", "10s"]].concat();
     let names = ["node-1", "node-2", "node-3"];
     let mut value = "before".to_owned();
     let mut nodes = start(&server.url(), &names, &flags).await;
@@ -166,7 +166,7 @@ async fn writes_and_deletes_survive_killing_all_nodes() {
 async fn entries_survive_killing_all_nodes_and_losing_the_nats_disk() {
     let mut server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "10s"]].concat();
+    let flags = [FAST, &["--data-dir", folder.path().to_str().unwrap(), "--snapshot-interval", "10s"]].concat();
     let nodes = start(&server.url(), &["node-1", "node-2", "node-3"], &flags).await;
     let ring = Bucket::open(&server.url()).await.meta().await.nonce;
 
@@ -186,7 +186,7 @@ async fn entries_survive_killing_all_nodes_and_losing_the_nats_disk() {
 async fn truncated_or_missing_wal_loses_nothing_that_other_nodes_have() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"]].concat();
+    let flags = [FAST, &["--data-dir", folder.path().to_str().unwrap(), "--snapshot-interval", "1h"]].concat();
     let names = ["node-1", "node-2", "node-3"];
     let mut nodes = start(&server.url(), &names, &flags).await;
 
@@ -215,7 +215,7 @@ async fn truncated_or_missing_wal_loses_nothing_that_other_nodes_have() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_check_fails_after_all_nodes_die_undetected() {
     let server = NatsServer::start();
-    let nodes = start(&server.url(), &["node-1"], &["--watched", "false"]).await;
+    let nodes = start(&server.url(), &["node-1"], &["--supervise", "false"]).await;
     nodes[0].kill9();
 
     let mut status = tokio::process::Command::new(PROGRAM);
@@ -228,7 +228,7 @@ async fn status_check_fails_after_all_nodes_die_undetected() {
 async fn node_stopped_right_after_enabling_the_wal_keeps_its_entries() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let flags = ["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"];
+    let flags = ["--data-dir", folder.path().to_str().unwrap(), "--snapshot-interval", "1h"];
     let mut nodes = start(&server.url(), &["node-1"], &flags[..2]).await;
 
     set(&nodes[0], &all(), "before").await.unwrap();

@@ -647,7 +647,7 @@ async fn restore_persisted_data(release: Release) {
     let start = |cluster: &mut Cluster, program: &Path| {
         for name in ["node-1", "node-2", "node-3"] {
             let mut command = cluster.node_command(program, name);
-            command.arg("--keep").arg(folders.path().join(name));
+            command.arg("--data-dir").arg(folders.path().join(name));
             cluster.spawn_command(name, command);
         }
     };

@@ -25,7 +25,7 @@ fn spawn(server: &NatsServer, name: &str) -> NodeProcess {
 }
 
 fn command_watched(mut command: Command) -> Command {
-    command.env("NATS_RING_WATCHED", "true");
+    command.env("NATS_RING_SUPERVISE", "true");
     command
 }
 
@@ -56,7 +56,7 @@ async fn copied(nodes: &[NodeProcess]) {
     eventually(SETTLE_LIMIT, "three copies of each partition", || async {
         let ring = http.get(&url).await?.json();
         let rows = ring["partitions"].as_array().cloned().unwrap_or_default();
-        let replicated = rows.iter().filter(|row| row["replicas"].as_array().is_some_and(|all| all.len() == 3)).count();
+        let replicated = rows.iter().filter(|row| row["in_sync"].as_array().is_some_and(|all| all.len() == 3)).count();
 
         if replicated == 64 { Ok(()) } else { Err(format!("{replicated} have")) }
     })

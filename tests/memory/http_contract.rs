@@ -317,7 +317,7 @@ async fn owner_endpoint_returns_the_owner_or_null() {
     let mut expected = json!({
         "key": "user:1", "partition": partition.get(), "owner": "node-2", "is_local": false, "epoch": 3,
         "in_sync": ["node-2", "node-1"], "waits": null, "suspended": null, "node": "node-1",
-        "this_node": "node-1", "replicas": ["node-2", "node-1"],
+        "this_node": "node-1",
     });
 
     assert_eq!(ask(&fake, "GET /owner?key=user:1").await.json(), expected);
@@ -359,10 +359,7 @@ async fn stats_cover_cache_ring_and_node() {
     assert_eq!((&ring["not_served"], &ring["zones"]), (&json!(1), &json!(["a", "b"])));
     assert_eq!(ring["nodes"][2]["state"], "unreachable");
 
-    for (name, former) in [("nodes", "members"), ("nodes_by_state", "members_by_state")] {
-        assert_eq!(ring[name], ring[former], "a client of the release before asks for {former}");
-    }
-
+    assert_eq!(ring["members"], ring["nodes"]);
     assert_eq!(ring["nodes_by_state"], json!({"joining": 0, "active": 2, "draining": 0, "left": 0, "unreachable": 1}));
     assert_eq!(ring["moves"], json!([{"partition": 1, "to": "node-2", "step": "parking", "elapsed_seconds": 0.25}]));
 
@@ -444,7 +441,7 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
     });
 
     let ring = ask(&fake, "GET /ring").await.json();
-    assert_eq!((&ring["plan_version"], &ring["version"]), (&json!(9), &json!(9)), "the second is its former name");
+    assert_eq!(ring["plan_version"], 9);
     assert_eq!((&ring["node"], &ring["phase"], &ring["suspended"]), (&json!("node-1"), &json!("active"), &Value::Null));
     assert_eq!(
         (&ring["replicas"], &ring["consistency"], &ring["on_loss"]),
@@ -454,7 +451,7 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
     let partition = |number: u16, owner: Option<&str>, state: &str| {
         json!({
             "partition": number, "owner": owner, "epoch": 3, "state": state, "in_sync": ["node-2", "node-1"],
-            "replicas": ["node-2", "node-1"], "learners": [], "short_of_memory": [], "under_replicated": false,
+            "learners": [], "short_of_memory": [], "under_replicated": false,
             "waits": null,
         })
     };

@@ -46,7 +46,7 @@ impl UnreadNode {
     /// Starts a node, and makes it log until it drops lines.
     async fn with_full_log(server: &NatsServer) -> Self {
         let mut command = command(&server.url());
-        command.env("NATS_RING_WATCHED", "false").env("RUST_LOG", "info,nats_ring::node::ingress=debug");
+        command.env("NATS_RING_SUPERVISE", "false").env("RUST_LOG", "info,nats_ring::node::ingress=debug");
 
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let mut node = Self { stderr: BufReader::new(child.stderr.take().unwrap()), child };

@@ -1,11 +1,11 @@
 //! Settings: layer precedence, valid ranges and error messages. No server is needed.
 #![allow(clippy::unwrap_used)]
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use nats_ring::config::{Config, ConfigError, LogFormat, NatsLogin, Settings};
+use nats_ring::config::{Config, ConfigError, LogFormat, NatsLogin, SettingSources};
 use nats_ring::types::KeyHash;
 use tempfile::TempDir;
 
@@ -21,9 +21,13 @@ fn written(name: &str, text: &str) -> (TempDir, PathBuf) {
     (folder, file)
 }
 
+fn from_file(file: &Path) -> Result<Config, ConfigError> {
+    Config::new(&SettingSources { file: Some(file.to_owned()), ..SettingSources::default() }.resolve()?)
+}
+
 fn from_toml(text: &str) -> Result<Config, ConfigError> {
     let (_folder, file) = written("ring.toml", text);
-    Settings::from_file(&file).and_then(Config::new)
+    from_file(&file)
 }
 
 /// Builds a configuration with a single setting.
@@ -31,8 +35,12 @@ fn with(field: &str, value: &str) -> Result<Config, ConfigError> {
     from_toml(&format!("{field} = {value:?}"))
 }
 
-fn some(text: &str) -> Option<String> {
-    Some(text.to_owned())
+/// Builds a configuration from flags, over variables.
+fn from_layers(flags: &[(&str, &str)], variables: &[(&str, &str)]) -> Config {
+    let layer = |values: &[(&str, &str)]| values.iter().map(|&(name, text)| (name.into(), text.into())).collect();
+    let sources = SettingSources { flags: layer(flags), variables: layer(variables), ..SettingSources::default() };
+
+    Config::new(&sources.resolve().unwrap()).unwrap()
 }
 
 /// Runs the binary and returns its exit code and the last line of stderr.
@@ -46,7 +54,7 @@ fn refused(arguments: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, Stri
 
 #[test]
 fn omitted_settings_use_the_documented_defaults() {
-    let config = Config::new(Settings::default()).unwrap();
+    let config = from_layers(&[], &[]);
     assert_eq!((config.node.as_str(), config.platform.as_str()), ("node-1", "cache-platform"));
     assert_eq!((config.nats.servers, config.nats.login), (vec!["nats://localhost:4222".to_owned()], NatsLogin::None));
     assert_eq!(config.http.to_string(), "127.0.0.1:8080");
@@ -57,14 +65,12 @@ fn omitted_settings_use_the_documented_defaults() {
     assert_eq!((config.memory_bytes, config.log_format), (1 << 30, LogFormat::Text));
     assert_eq!((config.copy_parallel, config.copy_bytes_per_second), (4, 100_000_000));
     assert_eq!((config.return_delay, config.evicted_delay), (Duration::from_secs(30), Duration::ZERO));
-    assert_eq!(config.keep, None);
+    assert_eq!(config.data_dir, None);
 }
 
 #[test]
 fn the_upper_layer_wins_field_by_field() {
-    let upper = Settings { node: some("upper"), ..Settings::default() };
-    let lower = Settings { node: some("lower"), weight: some("7"), ..Settings::default() };
-    let config = Config::new(upper.or(lower)).unwrap();
+    let config = from_layers(&[("node", "upper")], &[("node", "lower"), ("weight", "7")]);
     assert_eq!((config.node.as_str(), config.weight), ("upper", 7));
 }
 
@@ -96,31 +102,25 @@ fn toml_yaml_and_json_are_equivalent_and_accept_quoted_numbers() {
 
     for (name, text) in files {
         let (_folder, file) = written(name, text);
-        let config = Settings::from_file(&file).and_then(Config::new).unwrap();
+        let config = from_file(&file).unwrap();
         assert_eq!((config.node.as_str(), config.kv_replicas, config.weight), ("n-2", Some(3), 4), "{name}");
         assert_eq!(config.memory_bytes, 512_000_000, "{name}");
     }
 }
 
 #[test]
-fn the_data_directory_is_read_under_its_new_and_its_old_key() {
-    for text in ["data-dir = 'a'", "keep = 'a'", "keep = 'a'\ndata-dir = 'a'"] {
-        assert_eq!(from_toml(text).unwrap().keep, Some(PathBuf::from("a")), "{text}");
-    }
+fn the_data_directory_is_read_from_a_file_and_null_is_no_value() {
+    assert_eq!(from_toml("data-dir = 'a'").unwrap().data_dir, Some(PathBuf::from("a")));
 
-    for json in [r#"{"data-dir": "a"}"#, r#"{"keep": "a"}"#] {
-        assert_eq!(serde_json::from_str::<Settings>(json).unwrap().keep, some("a"), "{json}");
-    }
-
-    let (_folder, file) = written("ring.yaml", "data-dir: ~\nkeep: a\n");
-    assert_eq!(Settings::from_file(&file).unwrap().keep, some("a"), "null is no value");
+    let (_folder, file) = written("ring.yaml", "data-dir: ~\n");
+    assert_eq!(from_file(&file).unwrap().data_dir, None);
 }
 
 #[test]
 fn an_unknown_key_is_reported_with_its_file_on_one_line() {
     for (name, text) in [("r.toml", "wieght = 2\n"), ("r.yml", "wieght: 2\n"), ("r.json", r#"{"wieght": 2}"#)] {
         let (_folder, file) = written(name, text);
-        let error = Settings::from_file(&file).err().unwrap().to_string();
+        let error = from_file(&file).err().unwrap().to_string();
         assert!(error.contains("wieght") && error.contains(name) && error.lines().count() == 1, "{error}");
     }
 }
@@ -137,11 +137,11 @@ fn syntax_errors_name_their_cause_and_an_empty_file_of_any_format_is_valid() {
         ("r.yaml", "zone:\u{a0}a\nnode: b", "no-break"),
     ] {
         let (_folder, file) = written(name, text);
-        let error = Settings::from_file(&file).err().unwrap().to_string();
+        let error = from_file(&file).err().unwrap().to_string();
         assert!(error.contains(cause), "{text}: {error}");
 
         std::fs::write(&file, "\n").unwrap();
-        assert!(Settings::from_file(&file).is_ok(), "{name}");
+        assert!(from_file(&file).is_ok(), "{name}");
     }
 }
 
@@ -153,7 +153,7 @@ fn parse_errors_give_the_line_number_but_not_the_contents() {
         ("r.json", "{\"node\": \"a\",\n\"nats-password\": \"s3cret\" 1}"),
     ] {
         let (_folder, file) = written(name, text);
-        let error = Settings::from_file(&file).err().unwrap().to_string();
+        let error = from_file(&file).err().unwrap().to_string();
         assert!(error.contains("line 2") && !error.contains("s3cret"), "{error}");
     }
 }
@@ -163,7 +163,7 @@ fn a_file_that_is_absent_broken_or_of_another_kind_is_refused() {
     let (_folder, broken) = written("ring.toml", "node = \n");
     let (_other_folder, other) = written("ring.ini", "node = a\n");
     for (file, why) in [(PathBuf::from("absent.toml"), "check the path"), (broken, "ring.toml"), (other, ".yaml")] {
-        let error = Settings::from_file(&file).err().unwrap();
+        let error = from_file(&file).err().unwrap();
         assert!(matches!(error, ConfigError::File { .. }));
 
         let error = error.to_string();
@@ -211,7 +211,7 @@ fn values_outside_their_limits_are_refused_by_field_value_and_limit() {
         ("return-delay", "61m", "0s (off) to 1h"),
         ("return-delay", "30", "such as 30s"),
         ("evicted-delay", "61m", "0s (off) to 1h"),
-        ("keep", "", "a directory"),
+        ("data-dir", "", "a directory"),
         ("zone", "", "1 to 64 printable"),
         ("zone", "z\u{fc}rich", "1 to 64 printable"),
         ("zone", ZONE_TOO_LONG, "1 to 64 printable"),
@@ -252,7 +252,6 @@ fn boundary_values_are_accepted() {
         ("return-delay", "1h"),
         ("evicted-delay", "30s"),
         ("data-dir", "/var/lib/nats-ring"),
-        ("keep", "/var/lib/nats-ring"),
         ("zone", "eu west/1a"),
         ("wait", "0s"),
         ("log-format", "json"),
@@ -312,14 +311,14 @@ fn each_login_method_works_alone_but_mixed_or_partial_logins_are_rejected() {
 
 #[test]
 fn a_login_replaces_another_one_of_a_lower_layer_and_a_password_joins_its_user() {
-    let token = Settings { nats_token: some("t"), ..Settings::default() };
-    let password = Settings { nats_password: some("p"), ..Settings::default() };
-    let user = Settings { nats_user: some("u"), ..Settings::default() };
+    let token = ("nats-token", "t");
+    let password = ("nats-password", "p");
+    let user = ("nats-user", "u");
     let both = NatsLogin::UserPassword { user: "u".to_owned(), password: "p".to_owned() };
-    let login = |upper: &Settings, lower: &Settings| Config::new(upper.clone().or(lower.clone())).unwrap().nats.login;
-    assert_eq!(login(&password, &user), both);
-    assert_eq!(login(&token, &user), NatsLogin::Token("t".to_owned()));
-    assert_eq!(login(&password.clone().or(user), &token), both);
+
+    assert_eq!(from_layers(&[password], &[user]).nats.login, both);
+    assert_eq!(from_layers(&[token], &[user]).nats.login, NatsLogin::Token("t".to_owned()));
+    assert_eq!(from_layers(&[password, user], &[token]).nats.login, both);
 }
 
 #[test]

@@ -285,7 +285,7 @@ async fn invalid_store_settings_are_rejected_by_name() {
         let mut command = Command::new(PROGRAM);
 
         command.args(["--http", ":0", "--nats", &server.url(), "--config", file.to_str().unwrap()]);
-        let output = command.env("NATS_RING_WATCHED", "false").output().unwrap();
+        let output = command.env("NATS_RING_SUPERVISE", "false").output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.code() == Some(2) && text.contains(says), "{store}: {:?} {text}", output.status);
     }
@@ -327,7 +327,7 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
         let url = nodes[0].url("").await;
         eventually(READY * 2, "every partition has three replicas", || async {
             let ring = http.get(&format!("{url}/ring")).await?.json();
-            let is_whole = |one: &serde_json::Value| one["replicas"].as_array().is_some_and(|all| all.len() == 3);
+            let is_whole = |one: &serde_json::Value| one["in_sync"].as_array().is_some_and(|all| all.len() == 3);
             let replicated =
                 ring["partitions"].as_array().map_or(0, |all| all.iter().filter(|one| is_whole(one)).count());
 

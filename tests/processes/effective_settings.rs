@@ -76,12 +76,12 @@ fn each_setting_is_shown_with_its_source_and_secrets_are_masked() {
     let store = "[store]\nurl = 'postgres://app:${PASSWORD}@db/shop'\ntable = 't'\nkey = 'k'\n";
     home.write("ring.toml", &format!("zone = 'file'\nweight = 2\nlease = '4s'\ncontext = 'prod'\n{store}"));
 
-    let arguments = ["--config", "ring.toml", "--zone", "flag", "--keep", "data"];
+    let arguments = ["--config", "ring.toml", "--zone", "flag", "--data-dir", "data"];
     let variables = [
         ("NATS_RING_ZONE", "variable"),
         ("NATS_RING_WEIGHT", "3"),
         ("NATS_RING_DATA_DIR", "unused"),
-        ("NATS_RING_WATCHED", "no"),
+        ("NATS_RING_SUPERVISE", "no"),
         ("NATS_RING_HTTP_TOKEN_FILE", "token"),
         ("PASSWORD", "s3cret"),
     ];
@@ -90,9 +90,9 @@ fn each_setting_is_shown_with_its_source_and_secrets_are_masked() {
     let text = home.run(&[&["config"], &arguments[..]].concat(), &variables).out;
     for (name, value, source, origin) in [
         ("zone", Some("flag"), "flag", Some("--zone")),
-        ("data-dir", Some("data"), "flag", Some("--keep")),
+        ("data-dir", Some("data"), "flag", Some("--data-dir")),
         ("weight", Some("3"), "variable", Some("NATS_RING_WEIGHT")),
-        ("supervise", Some("no"), "variable", Some("NATS_RING_WATCHED")),
+        ("supervise", Some("no"), "variable", Some("NATS_RING_SUPERVISE")),
         ("http-token", Some("********"), "variable", Some("NATS_RING_HTTP_TOKEN_FILE")),
         ("lease", Some("4s"), "file", Some("ring.toml")),
         ("nats", Some("nats://…@a:1,b:2?domain=hub"), "context", Some("prod")),
@@ -113,7 +113,7 @@ fn each_setting_is_shown_with_its_source_and_secrets_are_masked() {
 /// Fails if a flag is not a key of the settings file, or if its help names a default that is not the real one.
 #[test]
 fn the_defaults_shown_are_the_real_ones_and_every_setting_is_a_key_of_the_file() {
-    use nats_ring::config::{Config, Settings};
+    use nats_ring::config::{Config, SettingSources};
 
     let home = Home::new();
     let shown = home.settings(&[], &[]);
@@ -126,9 +126,13 @@ fn the_defaults_shown_are_the_real_ones_and_every_setting_is_a_key_of_the_file()
     }
     assert_eq!(values.remove("nats-inbox-prefix").unwrap(), "_INBOX");
     let file = home.write("ring.json", &Value::Object(values).to_string());
-    let from_file = Settings::from_file(file.as_ref()).and_then(Config::new).unwrap();
-    assert_eq!(from_file, Config::new(Settings::default()).unwrap());
+
     // `max-staleness` requires a near cache.
+    let config = |file| {
+        let flags = [("near-cache".to_owned(), "1MiB".to_owned())].into();
+        Config::new(&SettingSources { flags, file, ..SettingSources::default() }.resolve().unwrap()).unwrap()
+    };
+    assert_eq!(config(Some(file.clone().into())), config(None));
     home.settings(&["--config", &file, "--near-cache", "1MiB"], &[]);
 }
 

@@ -219,7 +219,7 @@ async fn idle_connections() {
 async fn three() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let keep = ["--keep", folder.path().to_str().unwrap()];
+    let keep = ["--data-dir", folder.path().to_str().unwrap()];
     let spawn_third = || spawn("node-3", &server, &keep);
     let first = spawn("node-1", &server, &[]);
     let second = spawn("node-2", &server, &[]);

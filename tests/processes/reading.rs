@@ -23,7 +23,7 @@ const WATCHED_FOR: Duration = Duration::from_secs(6);
 async fn start_cluster(monitoring_port: u16) -> Cluster {
     let extra = format!("http: 127.0.0.1:{monitoring_port}\n");
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
-    let more = ["--watched", "false"];
+    let more = ["--supervise", "false"];
     let nodes: Vec<_> = NODES.iter().map(|name| NodeProcess::spawn(name, &server.url(), &more)).collect();
 
     for node in &nodes {

@@ -58,7 +58,7 @@ async fn two_copies(cluster: &Cluster) {
     let url = cluster.nodes[0].url("/ring").await;
     eventually(LIMIT, "two copies in sync", || async {
         let ring = http.get(&url).await?.json();
-        let copies = ring["partitions"][0]["replicas"].as_array().map_or(0, Vec::len);
+        let copies = ring["partitions"][0]["in_sync"].as_array().map_or(0, Vec::len);
         if copies == 2 { Ok(()) } else { Err(ring.to_string()) }
     })
     .await;
@@ -126,7 +126,7 @@ async fn a_node_frozen_past_its_lease_is_sent_what_it_missed() {
 async fn a_restarted_node_resumes_from_its_persisted_data() {
     let folder = tempfile::tempdir().unwrap();
     let kept = |folder: &Path| std::fs::read_dir(folder).unwrap().count();
-    let keep = ["--keep", folder.path().to_str().unwrap()];
+    let keep = ["--data-dir", folder.path().to_str().unwrap()];
     let mut cluster = start_cluster(&keep).await;
     let before = count_sent(&cluster).await;
 

@@ -125,7 +125,7 @@ fn spawn(server: &NatsServer, folder: &tempfile::TempDir, delay: &str, number: u
     let partitions = PARTITIONS.to_string();
 
     // A long lease, so that a loaded machine causes no unintended eviction.
-    let settings = ["--partitions", &partitions, "--lease", "6s", "--return-delay", delay, "--keep"];
+    let settings = ["--partitions", &partitions, "--lease", "6s", "--return-delay", delay, "--data-dir"];
     let settings: Vec<&str> = settings.into_iter().chain([keep.to_str().unwrap()]).collect();
     NodeProcess::spawn(&name, &server.url(), &settings)
 }
@@ -136,7 +136,7 @@ fn value(number: usize, round: usize) -> String {
 
 fn sets(ring: &Value) -> Sets {
     let names = |partition: &Value| {
-        let replicas = partition["replicas"].as_array().unwrap().iter();
+        let replicas = partition["in_sync"].as_array().unwrap().iter();
         replicas.map(|name| name.as_str().unwrap().to_owned()).collect()
     };
 

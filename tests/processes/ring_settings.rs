@@ -29,7 +29,7 @@ async fn rules(node: &NodeProcess) -> [Value; 3] {
 async fn all_have(node: &NodeProcess, copies: usize) {
     eventually(LIMIT, &format!("every partition has {copies} copies"), || async {
         let ring = ring(node).await;
-        let count = |one: &Value| one["replicas"].as_array().unwrap().len();
+        let count = |one: &Value| one["in_sync"].as_array().unwrap().len();
         let lacking = ring["partitions"].as_array().unwrap().iter().find(|one| count(one) != copies);
 
         lacking.map_or(Ok(()), |one| Err(one.to_string()))

@@ -136,49 +136,24 @@ fn a_command_lists_its_nats_flags_under_their_own_heading() {
 
 /// Every value is invalid, so the error shows which one was used.
 #[test]
-fn a_flag_overrides_a_variable_and_a_variable_the_file_under_either_name() {
-    let variable = |name: &str| format!("NATS_RING_{}", name.to_uppercase().replace('-', "_"));
-    for names in [["snapshot-interval", "keep-every"], ["supervise", "watched"]] {
-        for (upper, lower) in names.into_iter().flat_map(|upper| names.map(|lower| (upper, lower))) {
-            let file = format!("{lower} = 'file'");
-            for (line, used) in [
-                (format!("{}=variable --{upper} flag", variable(lower)), "flag"),
-                (format!("{}=variable serve", variable(upper)), "variable"),
-                (format!("{}=", variable(upper)), "file"),
-            ] {
-                run_with_file(&line, &file)
-                    .assert_failure(2, &[&format!("invalid {} (or {}) '{used}'", names[0], names[1])]);
-            }
+fn a_flag_overrides_a_variable_and_a_variable_the_file() {
+    for (name, variable) in [("snapshot-interval", "NATS_RING_SNAPSHOT_INTERVAL"), ("supervise", "NATS_RING_SUPERVISE")]
+    {
+        let file = format!("{name} = 'file'");
+
+        for (line, used) in [
+            (format!("{variable}=variable --{name} flag"), "flag"),
+            (format!("{variable}=variable serve"), "variable"),
+            (format!("{variable}="), "file"),
+        ] {
+            run_with_file(&line, &file).assert_failure(2, &[&format!("invalid {name} '{used}'")]);
         }
     }
 }
 
 #[test]
-fn different_values_under_both_names_are_an_error_that_names_both() {
-    for (new, old) in [("data-dir", "keep"), ("snapshot-interval", "keep-every"), ("supervise", "watched")] {
-        // The invalid weight keeps a node from starting if the conflict goes unnoticed.
-        let flags = run(&format!("--weight 0 --{new} a --{old} b"));
-        flags.assert_failure(2, &[&format!("--{new} is 'a' but --{old},"), "'b'"]);
-
-        let file = run_with_file("--weight 0", &format!("{new} = 'a'\n{old} = 'b'"));
-        file.assert_failure(2, &["ring.toml", &format!("{new} is 'a' but {old},"), "'b'"]);
-
-        let [new, old] = [new, old].map(|name| format!("NATS_RING_{}", name.to_uppercase().replace('-', "_")));
-        run(&format!("{new}=a {old}=b --weight 0")).assert_failure(2, &[&format!("{new} is 'a' but {old},"), "'b'"]);
-    }
-}
-
-#[test]
-fn the_same_value_under_both_names_is_accepted() {
-    let variables = "NATS_RING_DATA_DIR=b NATS_RING_KEEP=b";
-    let flags = "--data-dir a --keep a --supervise --watched true --weight 0";
-    run_with_file(&format!("{variables} {flags}"), "supervise = true\nwatched = 'true'")
-        .assert_failure(2, &["invalid weight"]);
-}
-
-#[test]
-fn both_names_of_a_variable_are_known_and_a_misspelling_is_reported() {
-    for name in ["DATA_DIR", "KEEP", "SNAPSHOT_INTERVAL", "KEEP_EVERY", "SUPERVISE", "WATCHED"] {
+fn a_known_variable_is_accepted_and_a_misspelling_is_reported() {
+    for name in ["DATA_DIR", "SNAPSHOT_INTERVAL", "SUPERVISE"] {
         run(&format!("NATS_RING_{name}=x completion bash")).success();
     }
 
@@ -187,11 +162,11 @@ fn both_names_of_a_variable_are_known_and_a_misspelling_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_supervised_node_uses_the_new_flags_in_preference_to_the_old_variables() {
+async fn a_supervised_node_uses_flags_in_preference_to_variables() {
     let folder = tempfile::tempdir().unwrap();
     let used = folder.path().join("used");
     let unused = folder.path().join("unused");
-    let variables = format!("NATS_RING_WATCHED=false NATS_RING_KEEP={}", unused.display());
+    let variables = format!("NATS_RING_SUPERVISE=false NATS_RING_DATA_DIR={}", unused.display());
     let flags = format!("--data-dir {} --snapshot-interval 1m --supervise", used.display());
     let cluster = start_cluster(&format!("{variables} {flags}")).await;
 
@@ -288,7 +263,7 @@ async fn decr_subtracts_exactly_up_to_the_limits_of_64_bits() {
 #[test]
 fn setting_errors_name_the_actual_problem() {
     let alone = run("--snapshot-interval 10s");
-    alone.assert_failure(2, &["nats-ring: snapshot-interval (or keep-every) requires --data-dir"]);
+    alone.assert_failure(2, &["nats-ring: snapshot-interval requires --data-dir"]);
     run("--snapshot-interval 60").assert_failure(2, &["'60': the unit is missing"]);
     run_with_file("", "nope = 1").assert_failure(2, &["unknown key `nope`"]);
     run_with_file("", "colour = 1").assert_failure(2, &["unknown key `colour`", "nats-ring config --help"]);
@@ -324,7 +299,7 @@ fn boolean_settings_accept_the_same_values_and_false_overrides_the_file() {
         }
     }
 
-    run("--supervise 1 --watched true --weight 0").assert_failure(2, &["invalid weight"]);
+    run("--supervise 1 --weight 0").assert_failure(2, &["invalid weight"]);
     run("get --nats-tls-first k --nats-user a").assert_failure(2, &["nats-password"]);
 }
 

@@ -76,8 +76,7 @@ fn flag(setting: &Setting, name: &'static str) -> Arg {
         .long(name)
         .env(variable_name(name))
         .hide_env_values(true)
-        .help_heading(heading(setting.group))
-        .hide(setting.old_name == Some(name));
+        .help_heading(heading(setting.group));
 
     if setting.secret_file == Some(name) {
         return flag.value_name("FILE").help(format!("File containing the value of --{}", setting.name));

@@ -15,7 +15,7 @@ use super::protocol::{self, ControlCommand};
 use super::status;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::login;
-use crate::config::{Config, SETTINGS, Settings};
+use crate::config::{Config, DEFAULT_NATS, SETTINGS};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, Message, RequestError, Subscription};
@@ -92,7 +92,10 @@ fn command_subject(ring: &str, command_name: &str) -> String {
 
 /// Validates and returns the ring name and the options for connecting to an existing NATS deployment.
 pub(super) fn target(args: &DevRingArgs) -> Result<(String, ConnectOptions), CliError> {
-    let settings = args.settings.0.clone().resolve()?;
+    // The file's servers are those of real nodes.
+    let mut sources = args.settings.0.clone();
+    sources.flags.insert("nats".to_owned(), args.nats.as_deref().unwrap_or(DEFAULT_NATS).to_owned());
+    let settings = sources.resolve()?;
 
     // `dev` polls its nodes over plain HTTP, a context could make them log in as another user, and the files may be
     // those of real nodes.
@@ -104,7 +107,7 @@ pub(super) fn target(args: &DevRingArgs) -> Result<(String, ConnectOptions), Cli
         return Err(CliError::new(Code::Usage, message));
     }
 
-    let config = Config::new(Settings { nats: args.nats.clone(), ..settings.basic()? })?;
+    let config = Config::new(&settings)?;
     Ok((config.platform.as_str().to_owned(), login::connect_options(&config.nats, config.wait)?))
 }
 

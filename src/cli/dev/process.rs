@@ -133,9 +133,8 @@ fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path)
         command.env_remove(variable);
     }
 
-    // Disable the supervising parent process, so that signals reach the node process itself. `NATS_RING_WATCHED` is the
-    // old name of the same setting, and a different value there would be an error.
-    command.env("NATS_RING_SUPERVISE", "false").env_remove("NATS_RING_WATCHED");
+    // Disable the supervising parent process, so that signals reach the node process itself.
+    command.env("NATS_RING_SUPERVISE", "false");
 
     if port == 0 {
         // A log filter could hide the line with the address.

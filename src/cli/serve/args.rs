@@ -7,7 +7,7 @@ use super::token_file::TokenFile;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::setting_flags::{SettingArgs, setting_flags};
 use crate::config::parse::{self, quoted};
-use crate::config::{Config, ConfigError, ExtendedConfig, ResolvedSettings, SETTINGS, SettingOrigin, SettingScope};
+use crate::config::{Config, ConfigError, ResolvedSettings, SETTINGS, SettingOrigin, SettingScope};
 use crate::http::{BrowserPolicy, BrowserPolicyError};
 
 #[derive(Args)]
@@ -52,37 +52,36 @@ pub(in crate::cli) fn container_memory(
 }
 
 /// Validates the settings and applies the defaults.
-pub(in crate::cli) fn node_config(
-    settings: &ResolvedSettings,
-    container: ContainerUse,
-) -> Result<(Config, ExtendedConfig), ConfigError> {
+pub(in crate::cli) fn node_config(settings: &ResolvedSettings, container: ContainerUse) -> Result<Config, ConfigError> {
     settings.check_sources()?;
 
-    let mut basic = settings.basic()?;
-    basic.memory = basic.memory.or(container_memory(settings, container)?);
+    let mut config = Config::new(settings)?;
+    if settings.text("memory")?.is_none()
+        && let Some(memory) = container_memory(settings, container)?
+    {
+        config.memory_bytes = parse::checked("memory", &memory, parse::memory)?;
+    }
 
-    let config = Config::new(basic)?;
-    let extended = ExtendedConfig::new(settings, &config)?;
-    browser_policy(&extended)?;
-    TokenFile::open(&extended)?;
+    browser_policy(&config)?;
+    TokenFile::open(&config)?;
 
-    Ok((config, extended))
+    Ok(config)
 }
 
 /// The policy that `--cors-origin` and `--allowed-host` describe.
 ///
 /// # Errors
 /// [`ConfigError::Invalid`] for the first invalid origin or name.
-pub(super) fn browser_policy(extended: &ExtendedConfig) -> Result<BrowserPolicy, ConfigError> {
+pub(super) fn browser_policy(config: &Config) -> Result<BrowserPolicy, ConfigError> {
     let invalid =
         |field, given: &str, error: BrowserPolicyError| ConfigError::invalid(field, quoted(given), error.to_string());
 
     let mut policy = BrowserPolicy::default();
-    for origin in &extended.cors_origins {
+    for origin in &config.cors_origins {
         policy = policy.allow_origin(origin).map_err(|error| invalid("cors-origin", origin, error))?;
     }
 
-    for name in &extended.allowed_hosts {
+    for name in &config.allowed_hosts {
         policy = policy.allow_host(name).map_err(|error| invalid("allowed-host", name, error))?;
     }
 

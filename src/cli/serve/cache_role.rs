@@ -12,7 +12,7 @@ use super::lifecycle::NodeRole;
 use super::{allocator, memory_limit, startup, stores};
 use crate::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use crate::cli::common::exit::{CliError, Code};
-use crate::config::{Config, ExtendedConfig, StoreConfig};
+use crate::config::{Config, StoreConfig};
 use crate::http::front::{CacheNodeView, CacheQueries, count_events, queries};
 use crate::http::{Access, App, AppState, BrowserPolicy, RequestLimits, WatchHub};
 use crate::metrics::Metrics;
@@ -36,12 +36,8 @@ pub(super) struct CacheRole {
 
 impl CacheRole {
     /// Connects to NATS, opens the ring's bucket and starts the node.
-    pub(super) async fn start(
-        config: &Config,
-        extended: ExtendedConfig,
-        address: SocketAddr,
-    ) -> Result<Self, CliError> {
-        memory_limit::log_limit(config.memory_bytes + extended.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
+    pub(super) async fn start(config: &Config, address: SocketAddr) -> Result<Self, CliError> {
+        memory_limit::log_limit(config.memory_bytes + config.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
         let metrics = Arc::new(Metrics::new(&CacheService::commands()));
         let nats = startup::connect(config).await?;
 
@@ -51,13 +47,14 @@ impl CacheRole {
             node: config.node.clone(),
         };
 
-        let (backing, change_channels) = stores::open(&extended.stores).await?;
+        let (backing, change_channels) = stores::open(&config.stores).await?;
         let cache = Arc::new(CacheService::new(cache_config, Arc::new(BootClock)).backed_by(backing));
-        let node = startup::node_builder(nats, config, &extended, address, &metrics);
-        let ring = startup::with_replication(node, config, &extended).queries(queries()).start(cache.clone()).await?;
+        let node = startup::node_builder(nats, config, address, &metrics);
+        let ring = startup::with_replication(node, config).queries(queries()).start(cache.clone()).await?;
 
-        let ExtendedConfig { stores, near_cache, .. } = extended;
-        let has_data_dir = config.keep.is_some();
+        let stores = config.stores.clone();
+        let near_cache = config.near_cache;
+        let has_data_dir = config.data_dir.is_some();
         let mut node = Self { ring, cache, metrics, stores, near_cache, has_data_dir, tasks: JoinSet::new() };
 
         node.spawn_tasks(config, &change_channels);
@@ -85,8 +82,9 @@ impl CacheRole {
         // If no other node remains to take over, the cache flushes its pending database writes before releasing a
         // partition.
         let weak = ring.downgrade();
-        cache
-            .set_stop_conditions(config.keep.is_some(), move || weak.upgrade().is_none_or(|ring| ring.others_remain()));
+        cache.set_stop_conditions(config.data_dir.is_some(), move || {
+            weak.upgrade().is_none_or(|ring| ring.others_remain())
+        });
         tasks.spawn(
             stores::check_agreement(ring.bus(), config.platform.clone(), config.node.clone(), self.stores.clone())
                 .boxed(),

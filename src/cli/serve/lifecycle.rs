@@ -22,7 +22,7 @@ use super::token_file::TokenFile;
 use super::{memory_limit, startup};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::signals::Signals;
-use crate::config::{Config, ExtendedConfig, HttpLogin};
+use crate::config::{Config, HttpLogin};
 use crate::host::container::is_container;
 use crate::http::{self, Access, App, AppSlot, BrowserPolicy, ConnectionLimits, Login, ServeEnd, TlsFiles};
 use crate::node::Ring;
@@ -72,27 +72,27 @@ struct HttpFrontEnd {
 }
 
 impl HttpFrontEnd {
-    fn open(listener: TcpListener, extended: &ExtendedConfig) -> Result<Self, CliError> {
+    fn open(listener: TcpListener, config: &Config) -> Result<Self, CliError> {
         let leaving = CancellationToken::new();
         let stop = CancellationToken::new();
         let (app, app_slot) = AppSlot::pending();
         let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
         let shutdown = stop.clone().cancelled_owned();
         let server_task =
-            spawn_boxed(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
+            spawn_boxed(http::serve_with(listener, app_slot, http_tls(config)?, limits, leaving.clone(), shutdown));
 
-        let login = match extended.http_login.clone() {
+        let login = match config.http_login.clone() {
             HttpLogin::None => None,
             HttpLogin::Token(token) => Some(Login::Token(token)),
             HttpLogin::UserPassword(name, password) => Some(Login::User { name, password }),
         };
 
-        let token_file = TokenFile::open(extended)?;
+        let token_file = TokenFile::open(config)?;
         let access = Access::new(login, token_file.as_ref().map(|file| Arc::clone(&file.tokens)));
 
-        let browser_policy = browser_policy(extended)?;
-        let drain_delay = extended.drain_delay;
-        let serves_ui = extended.ui;
+        let browser_policy = browser_policy(config)?;
+        let drain_delay = config.drain_delay;
+        let serves_ui = config.ui;
         Ok(Self { server_task, app, access, token_file, browser_policy, serves_ui, leaving, stop, drain_delay })
     }
 }
@@ -100,8 +100,7 @@ impl HttpFrontEnd {
 /// Runs a node until it is stopped or leaves the ring by itself. `start` receives the bound HTTP address.
 pub(super) async fn serve<R: NodeRole>(
     config: Config,
-    extended: ExtendedConfig,
-    start: impl AsyncFnOnce(&Config, ExtendedConfig, SocketAddr) -> Result<R, CliError>,
+    start: impl AsyncFnOnce(&Config, SocketAddr) -> Result<R, CliError>,
 ) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     memory_limit::configure_admission(config.memory_bytes);
@@ -109,18 +108,18 @@ pub(super) async fn serve<R: NodeRole>(
     let (mut reporter, parent_exited) = connect_to_parent();
     let mut parent_exited = pin!(parent_exited);
 
-    if let Some(file) = &extended.life_file {
+    if let Some(file) = &config.life_file {
         reporter.write_to(file, &config).await?;
     }
 
     let listener = startup::bind(config.http).await?;
     let address =
         listener.local_addr().map_err(|error| CliError::internal("cannot determine the HTTP address", error))?;
-    warn_about_exposure(address, &extended);
+    warn_about_exposure(address, &config);
 
-    let front_end = HttpFrontEnd::open(listener, &extended)?;
+    let front_end = HttpFrontEnd::open(listener, &config)?;
     let mut node = tokio::select! {
-        started = start(&config, extended, address) => started?,
+        started = start(&config, address) => started?,
         signal = signals.next() => {
             tracing::info!(signal, "stopped before joining the ring");
             return Ok(());
@@ -140,7 +139,7 @@ pub(super) async fn serve<R: NodeRole>(
 }
 
 /// Warns if HTTP on this address is unreachable, unauthenticated or unencrypted.
-fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
+fn warn_about_exposure(address: SocketAddr, config: &Config) {
     if address.ip().is_loopback() {
         if is_container() {
             // A container's loopback interface is not reachable from outside.
@@ -151,8 +150,8 @@ fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
         return;
     }
 
-    match (&extended.http_login, &extended.http_tls) {
-        (HttpLogin::None, _) if extended.http_tokens.is_none() => tracing::warn!(
+    match (&config.http_login, &config.http_tls) {
+        (HttpLogin::None, _) if config.http_tokens.is_none() => tracing::warn!(
             %address,
             "HTTP has no authentication, so anyone who can reach it can read, change and delete all entries: set \
              --http-tokens, --http-token, or --http-user and --http-password"
@@ -164,8 +163,8 @@ fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
     }
 }
 
-pub(in crate::cli) fn http_tls(extended: &ExtendedConfig) -> Result<Option<Arc<TlsFiles>>, CliError> {
-    let Some((certificate, key)) = extended.http_tls.clone() else { return Ok(None) };
+pub(in crate::cli) fn http_tls(config: &Config) -> Result<Option<Arc<TlsFiles>>, CliError> {
+    let Some((certificate, key)) = config.http_tls.clone() else { return Ok(None) };
 
     let tls_error = |reason| {
         CliError::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))

@@ -38,7 +38,7 @@ pub(super) use supervisor::SUPERVISED_VARIABLE;
 
 use crate::cli::common::exit::CliError;
 use crate::cli::common::logging;
-use crate::config::{Config, ExtendedConfig, ResolvedSettings};
+use crate::config::{Config, ResolvedSettings};
 
 /// Runs a cache node.
 pub(super) fn run(
@@ -59,9 +59,9 @@ pub(super) fn run_node<R: NodeRole>(
     settings: &ResolvedSettings,
     container: ContainerUse,
     variable_warnings: impl FnOnce() -> Vec<String>,
-    start: impl AsyncFnOnce(&Config, ExtendedConfig, SocketAddr) -> Result<R, CliError>,
+    start: impl AsyncFnOnce(&Config, SocketAddr) -> Result<R, CliError>,
 ) -> Result<ExitCode, CliError> {
-    let (config, extended) = node_config(settings, container)?;
+    let config = node_config(settings, container)?;
     logging::start(config.log_format)?;
 
     let runtime_error = |error| CliError::internal("cannot start the async runtime", error);
@@ -69,7 +69,7 @@ pub(super) fn run_node<R: NodeRole>(
     // Only the parent can collect a worker's orphans: the node's runtime must be the one to collect its own children.
     let has_orphans = settings.origin("worker").is_some() && supervisor::adopts_orphans();
 
-    if (extended.supervise || has_orphans) && !supervisor::is_supervised() {
+    if (config.supervise || has_orphans) && !supervisor::is_supervised() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_error)?;
         return runtime.block_on(supervisor::run(arguments, &config));
     }
@@ -95,8 +95,8 @@ pub(super) fn run_node<R: NodeRole>(
     let result = {
         #[cfg(feature = "otlp-exporter")]
         let _export =
-            extended.otlp.as_deref().map(|url| otlp::SpanExport::start(url, &config, runtime.handle())).transpose()?;
-        runtime.block_on(lifecycle::serve(config, extended, start))
+            config.otlp.as_deref().map(|url| otlp::SpanExport::start(url, &config, runtime.handle())).transpose()?;
+        runtime.block_on(lifecycle::serve(config, start))
     };
 
     // Do not let remaining tasks delay the exit.

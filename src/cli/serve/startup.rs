@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::login;
-use crate::config::{Config, ExtendedConfig};
+use crate::config::Config;
 use crate::connect::{ConnectOptions, Connections};
 use crate::http::front::RequestCounter;
 use crate::http::{self, BindError};
@@ -56,7 +56,6 @@ pub(in crate::cli) async fn connect(config: &Config) -> Result<Connections, CliE
 pub(in crate::cli) fn node_builder(
     nats: Connections,
     config: &Config,
-    extended: &ExtendedConfig,
     address: SocketAddr,
     metrics: &Arc<Metrics>,
 ) -> NodeBuilder {
@@ -68,13 +67,13 @@ pub(in crate::cli) fn node_builder(
         .key_hash(config.key_hash)
         .kv_replicas(config.kv_replicas)
         .timing(Timing::for_lease(config.lease))
-        .journal(extended.journal)
-        .degraded_above(extended.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
+        .journal(config.journal)
+        .degraded_above(config.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
         .observer(Arc::new(RequestCounter(Arc::clone(metrics))))
 }
 
 /// Adds the settings of a service that replicates.
-pub(in crate::cli) fn with_replication(node: NodeBuilder, config: &Config, extended: &ExtendedConfig) -> NodeBuilder {
+pub(in crate::cli) fn with_replication(node: NodeBuilder, config: &Config) -> NodeBuilder {
     node.initial_settings(InitialRingSettings {
         replicas: config.replicas,
         consistency: config.consistency,
@@ -83,11 +82,11 @@ pub(in crate::cli) fn with_replication(node: NodeBuilder, config: &Config, exten
     .full_sync_limits(FullSyncLimits { parallel: config.copy_parallel, bytes_per_second: config.copy_bytes_per_second })
     .rejoin_settings(RejoinSettings {
         delay: config.return_delay,
-        keep: config.keep.clone(),
+        keep: config.data_dir.clone(),
         evicted_delay: config.evicted_delay,
         ..RejoinSettings::default()
     })
-    .keep_every(extended.snapshot_interval)
+    .keep_every(config.snapshot_interval)
     .staging_bytes(staging_bytes(config.memory_bytes))
 }
 

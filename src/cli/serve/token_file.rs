@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::token_format;
-use crate::config::{ConfigError, ExtendedConfig};
+use crate::config::{Config, ConfigError};
 use crate::host::redact::HIDDEN;
 use crate::host::{container, text_file};
 use crate::http::{NamedToken, TokenSet};
@@ -30,8 +30,8 @@ impl TokenFile {
     ///
     /// # Errors
     /// The file is unreadable or invalid. The error omits the path, which may be a token given to the wrong setting.
-    pub(super) fn open(extended: &ExtendedConfig) -> Result<Option<Self>, ConfigError> {
-        let Some(path) = extended.http_tokens.clone() else { return Ok(None) };
+    pub(super) fn open(config: &Config) -> Result<Option<Self>, ConfigError> {
+        let Some(path) = config.http_tokens.clone() else { return Ok(None) };
 
         let invalid = |limit| ConfigError::Invalid { field: "http-tokens", given: HIDDEN.to_owned(), limit };
         let text = text_file::read(&path).map_err(invalid)?;

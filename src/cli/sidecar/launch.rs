@@ -8,16 +8,16 @@ use tokio::process::Command;
 use super::settings::SidecarConfig;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::serve::SUPERVISED_VARIABLE;
-use crate::config::ExtendedConfig;
+use crate::config::Config;
 use crate::sidecar::{ProbeError, WorkerProcess};
 
 /// The URL at which a worker on this machine reaches the sidecar.
-pub(super) fn own_url(mut address: SocketAddr, extended: &ExtendedConfig) -> String {
+pub(super) fn own_url(mut address: SocketAddr, config: &Config) -> String {
     if address.ip().is_unspecified() {
         address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
 
-    format!("{}://{address}", if extended.http_tls.is_some() { "https" } else { "http" })
+    format!("{}://{address}", if config.http_tls.is_some() { "https" } else { "http" })
 }
 
 pub(super) fn worker_process(

@@ -29,14 +29,14 @@ pub(super) fn run(
 
         let container = if args.command.is_empty() { ContainerUse::Node } else { ContainerUse::NodeAndWorker };
 
-        let start = async |config: &_, extended, address| {
-            stateful_role::StatefulRole::start(sidecar, state, &args.command, config, &extended, address).await
+        let start = async |config: &_, address| {
+            stateful_role::StatefulRole::start(sidecar, state, &args.command, config, address).await
         };
 
         return serve::run_node(arguments, &settings, container, variable_warnings, start);
     }
 
-    serve::run_node(arguments, &settings, ContainerUse::Node, variable_warnings, async |config, extended, address| {
-        role::SidecarRole::start(sidecar, &args.command, config, &extended, address).await
+    serve::run_node(arguments, &settings, ContainerUse::Node, variable_warnings, async |config, address| {
+        role::SidecarRole::start(sidecar, &args.command, config, address).await
     })
 }

@@ -14,17 +14,19 @@ use super::settings::SidecarConfig;
 use crate::cache::Limits;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::serve::{NodeRole, retain_freed_pages, startup};
-use crate::config::{Config, ExtendedConfig};
+use crate::config::Config;
 use crate::connect::Connections;
 use crate::consumer::{Consumer, StreamOptions};
 use crate::coord::nats::NatsStore;
 use crate::http::front::count_events;
-use crate::http::{Access, App, BrowserPolicy, SidecarQueries, SidecarState};
+use crate::http::introspection::service_view::ServiceQueries;
+use crate::http::{Access, App, BrowserPolicy};
 use crate::metrics::Metrics;
 use crate::node::{InitialRingSettings, Ring};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, subject};
 use crate::service::Service;
+use crate::sidecar::api::{SidecarState, sidecar_routes};
 use crate::sidecar::{Worker, WorkerHandler, WorkerService, WorkerSupervisor};
 use crate::types::{Factor, RingName, spawn_boxed};
 
@@ -44,7 +46,6 @@ impl SidecarRole {
         sidecar: SidecarConfig,
         worker_command: &[OsString],
         config: &Config,
-        extended: &ExtendedConfig,
         address: SocketAddr,
     ) -> Result<Self, CliError> {
         retain_freed_pages();
@@ -61,7 +62,7 @@ impl SidecarRole {
         let passthrough = sidecar.passthrough.clone();
         let service =
             Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, passthrough, body_max_bytes));
-        let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
+        let process = worker_process(&sidecar, worker_command, &own_url(address, config))?;
 
         let mut supervisor = WorkerSupervisor { service: Arc::clone(&service), process, start_timeout: config.wait };
 
@@ -69,12 +70,12 @@ impl SidecarRole {
         supervisor.start().await.map_err(start_error)?;
 
         let metrics = Arc::new(Metrics::new(&service.operations()).with_open_operations());
-        let node = startup::node_builder(nats, config, extended, address, &metrics)
+        let node = startup::node_builder(nats, config, address, &metrics)
             .initial_settings(InitialRingSettings { replicas: Factor::new(1).ok(), ..InitialRingSettings::default() })
             // The ring's limit covers `discard`, `restore` and `own` in a row, and would stop the node.
             .extend_hook_limit(sidecar.hook_timeout * 3)
             .call_timeout(sidecar.calls.timeout)
-            .queries(SidecarQueries::NAMES.into());
+            .queries(ServiceQueries::NAMES.into());
 
         let ring = match sidecar.consume {
             Some(consume) => consumer(consume, sidecar.worker_timeout, service).start(node).await?,
@@ -82,7 +83,7 @@ impl SidecarRole {
         };
 
         supervisor.service.worker.link.set_ring(&ring);
-        ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
+        ring.answer_queries(Arc::new(ServiceQueries(Arc::clone(&metrics))));
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
         Ok(Self { ring, supervisor, metrics, body_max_bytes })
     }
@@ -99,11 +100,9 @@ impl NodeRole for SidecarRole {
     fn app(&self, access: Option<Access>, browser_policy: BrowserPolicy, leaving: CancellationToken) -> App {
         let service = Arc::clone(&self.supervisor.service);
         let metrics = Arc::clone(&self.metrics);
-        App::for_sidecar(
-            SidecarState::new(self.ring.clone(), service, metrics, self.body_max_bytes, leaving),
-            access,
-            browser_policy,
-        )
+        let state = SidecarState::new(self.ring.clone(), service, metrics, self.body_max_bytes, leaving);
+
+        App::without_fast_path(sidecar_routes(state), access, browser_policy)
     }
 
     async fn supervise(&mut self) {

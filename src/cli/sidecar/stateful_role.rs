@@ -12,11 +12,13 @@ use super::settings::SidecarConfig;
 use crate::cache::Limits;
 use crate::cli::common::exit::CliError;
 use crate::cli::serve::{NodeRole, retain_freed_pages, startup};
-use crate::config::{Config, ExtendedConfig};
+use crate::config::Config;
 use crate::http::front::count_events;
-use crate::http::{Access, App, BrowserPolicy, SidecarQueries, StatefulState};
+use crate::http::introspection::service_view::ServiceQueries;
+use crate::http::{Access, App, BrowserPolicy};
 use crate::metrics::Metrics;
 use crate::node::Ring;
+use crate::sidecar::api::{StatefulState, stateful_routes};
 use crate::sidecar::{Passthrough, StatefulSupervisor, StatefulWorker};
 use crate::state::{RawHandler, StateService, StateSettings, sends_max_bytes};
 use crate::types::spawn_boxed;
@@ -39,7 +41,6 @@ impl StatefulRole {
         state: StateSettings,
         worker_command: &[OsString],
         config: &Config,
-        extended: &ExtendedConfig,
         address: SocketAddr,
     ) -> Result<Self, CliError> {
         retain_freed_pages();
@@ -55,21 +56,21 @@ impl StatefulRole {
         let worker =
             StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, passthrough.clone(), sidecar.consume.as_mut());
         let worker = Arc::new(worker);
-        let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
+        let process = worker_process(&sidecar, worker_command, &own_url(address, config))?;
         let mut supervisor = StatefulSupervisor::new(Arc::clone(&worker), process, sidecar.worker_timeout, config.wait);
 
         tracing::info!(worker = %sidecar.worker, "waiting for the worker");
         supervisor.start().await.map_err(start_error)?;
 
         let metrics = Arc::new(Metrics::new(&worker.operations()).with_open_operations());
-        let node = startup::node_builder(nats, config, extended, address, &metrics);
+        let node = startup::node_builder(nats, config, address, &metrics);
 
         // One partition can hold all waiting sends, and must still move if it has no other replica.
         let sends_bytes = usize::try_from(sends_max_bytes(config.memory_bytes)).unwrap_or(usize::MAX);
-        let node = startup::with_replication(node, config, extended)
+        let node = startup::with_replication(node, config)
             .staging_bytes(startup::staging_bytes(config.memory_bytes).saturating_add(sends_bytes))
             .call_timeout(sidecar.calls.timeout)
-            .queries(SidecarQueries::NAMES.into());
+            .queries(ServiceQueries::NAMES.into());
 
         let state = StateSettings {
             memory_bytes: config.memory_bytes,
@@ -83,7 +84,7 @@ impl StatefulRole {
         };
 
         worker.link.set_ring(&ring);
-        ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
+        ring.answer_queries(Arc::new(ServiceQueries(Arc::clone(&metrics))));
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
 
         let http_timeout = sidecar.calls.http_timeout;
@@ -112,7 +113,7 @@ impl NodeRole for StatefulRole {
             leaving,
         );
 
-        App::for_stateful_sidecar(state, access, browser_policy)
+        App::without_fast_path(stateful_routes(state), access, browser_policy)
     }
 
     async fn supervise(&mut self) {

@@ -6,25 +6,18 @@
 //! - `rest`, `actions`: one entry at `/v1/keys/{key}`, and the commands that are posted to it.
 //! - `json_api`: the endpoints that use the JSON of the NATS API.
 //! - `read_window`: the limit on concurrent fetches of values.
-//! - `sidecar`, `stateful`: what a sidecar serves in place of the cache, without and with `--state`.
 //! - `status`: probes and introspection.
-//! - `watch`, `watch_hub`: changes to entries, as server-sent events. `reply_watch` has those of a worker's read.
+//! - `watch`, `watch_hub`: changes to entries, as server-sent events.
 //! - `openapi`, `overview_schemas`: the description of the endpoints.
 
 pub(super) mod actions;
 pub(super) mod json_api;
-pub(super) mod openapi;
+pub(crate) mod openapi;
 mod overview_schemas;
 mod read_window;
-#[cfg(feature = "cli")]
-pub(super) mod reply_watch;
 pub(super) mod rest;
-#[cfg(feature = "cli")]
-pub(super) mod sidecar;
 mod state;
-#[cfg(feature = "cli")]
-pub(super) mod stateful;
-pub(super) mod status;
+pub(crate) mod status;
 pub(super) mod watch;
 mod watch_hub;
 

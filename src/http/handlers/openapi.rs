@@ -12,7 +12,7 @@ use crate::http::protocol::headers::MERGE_PATCH;
 use crate::types::{ErrorCode, ReadFrom};
 
 /// Errors that any request can return.
-const COMMON_ERRORS: [ErrorCode; 6] = [
+pub(crate) const COMMON_ERRORS: [ErrorCode; 6] = [
     ErrorCode::BadRequest,
     ErrorCode::Unauthorized,
     ErrorCode::Overloaded,
@@ -21,7 +21,7 @@ const COMMON_ERRORS: [ErrorCode; 6] = [
     ErrorCode::Unknown,
 ];
 /// Further errors of requests that carry a key or a body.
-const INPUT_ERRORS: [ErrorCode; 2] = [ErrorCode::Timeout, ErrorCode::TooLarge];
+pub(crate) const INPUT_ERRORS: [ErrorCode; 2] = [ErrorCode::Timeout, ErrorCode::TooLarge];
 /// Pattern of an entity tag. Lists, weak tags and `*` are also accepted.
 const ETAG_PATTERN: &str = r#"^"[!#-~]+"$"#;
 /// Pattern of a tag: any text without control characters.
@@ -40,93 +40,8 @@ pub(in crate::http) fn document() -> Value {
     document_with("A distributed cache on NATS. Any node accepts requests for any key.", paths)
 }
 
-#[cfg(feature = "cli")]
-pub(in crate::http) fn sidecar_document() -> Value {
-    let mut call = worker_call(&[]);
-    call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {}, "*/*": {} } });
-    call["responses"]["200"]["content"] = call["requestBody"]["content"].clone();
-
-    let parameters = json!([required("partition", "query", "integer"), required("token", "query", "string")]);
-    let grant = json_operation("grant", "Check whether a grant of this node's worker is current", parameters, &[]);
-
-    let mut paths = sidecar_paths(&call);
-    paths.insert("/v1/grant".to_owned(), json!({ "get": grant }));
-
-    document_with("A ring of workers on NATS. Any sidecar accepts calls for any key.", paths)
-}
-
-#[cfg(feature = "cli")]
-pub(in crate::http) fn stateful_document() -> Value {
-    let text = || json!({ "type": "string" });
-    let mut call = worker_call(&[header("Idempotency-Key", text()), query("request_id", text())]);
-    call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {} } });
-
-    let limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
-    let failing = query("failing", json!({ "type": "boolean" }));
-    let parameters = json!([query("prefix", text()), limit, query("cursor", text()), failing]);
-    let list = json_operation("list_state", "List keys in order, page by page", parameters, &INPUT_ERRORS);
-
-    let key = required("key", "path", "string");
-    let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound]].concat();
-    let get = json_operation("get_state", "Read a key's state, waiting work and last turns", json!([key]), &codes);
-
-    let id = header("Idempotency-Key", text());
-    let mut set =
-        json_operation("set_state", "Replace a key's state, and keep its timers and jobs", json!([key, id]), &[]);
-    set["requestBody"] = json!({ "required": true, "content": { "application/json": {} } });
-    set["responses"] = errors(&[&COMMON_ERRORS[..], &INPUT_ERRORS].concat());
-    set["responses"]["204"] = json!({ "description": "Replaced" });
-
-    let parameters = json!([key, id, query("purge", json!({ "type": "boolean" }))]);
-    let mut delete = json_operation("delete_state", "Delete a key's state, timers and jobs", parameters, &codes);
-    delete["responses"] = errors(&[&COMMON_ERRORS[..], &codes].concat());
-    delete["responses"]["204"] = json!({ "description": "Deleted" });
-
-    let mut paths = sidecar_paths(&call);
-    paths.insert("/v1/watch/{operation}".to_owned(), json!({ "get": reply_watch() }));
-    paths.insert("/v1/state".to_owned(), json!({ "get": list }));
-    paths.insert("/v1/state/{key}".to_owned(), json!({ "get": get, "put": set, "delete": delete }));
-
-    document_with("A ring of stateful workers on NATS. Any sidecar accepts calls for any key.", paths)
-}
-
-#[cfg(feature = "cli")]
-fn reply_watch() -> Value {
-    let [body, cursor] = ["body", "cursor"].map(|name| query(name, json!({ "type": "string" })));
-    let parameters = json!([required("operation", "path", "string"), required("key", "query", "string"), body, cursor]);
-
-    let mut watch = json_operation("watch", "Follow the reply of a read", parameters, &INPUT_ERRORS);
-    watch["responses"]["200"] = json!({ "description": "Server-sent events", "content": { "text/event-stream": {} } });
-
-    watch
-}
-
-#[cfg(feature = "cli")]
-fn required(name: &str, place: &str, kind: &str) -> Value {
-    json!({ "name": name, "in": place, "required": true, "schema": { "type": kind } })
-}
-
-#[cfg(feature = "cli")]
-fn worker_call(further_parameters: &[Value]) -> Value {
-    let parameters = [&[required("operation", "path", "string"), query("key", schema("Key"))], further_parameters];
-    let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound, ErrorCode::PreconditionFailed]].concat();
-    let summary = "Call the worker that owns the key in the query or the JSON body";
-
-    json_operation("call", summary, parameters.concat().into(), &codes)
-}
-
-/// The paths that every sidecar has, apart from those of every node.
-#[cfg(feature = "cli")]
-fn sidecar_paths(call: &Value) -> Map<String, Value> {
-    let mut paths = json_paths();
-    paths.retain(|path, _| path == "/owner");
-    paths.insert("/v1/call/{operation}".to_owned(), json!({ "post": call }));
-
-    paths
-}
-
 /// Adds the paths that every node has.
-fn document_with(description: &str, mut paths: Map<String, Value>) -> Value {
+pub(crate) fn document_with(description: &str, mut paths: Map<String, Value>) -> Value {
     paths.extend(node_paths());
     json!({
         "openapi": "3.1.0",
@@ -167,7 +82,7 @@ fn schemas() -> Value {
     })
 }
 
-fn schema(name: &str) -> Value {
+pub(crate) fn schema(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
@@ -358,7 +273,7 @@ fn body(content: Value) -> Value {
 }
 
 /// The responses for these errors, grouped by HTTP status.
-fn errors(codes: &[ErrorCode]) -> Value {
+pub(crate) fn errors(codes: &[ErrorCode]) -> Value {
     let mut responses = Map::new();
     for code in codes {
         let status = code.http_status().to_string();
@@ -379,7 +294,7 @@ fn errors(codes: &[ErrorCode]) -> Value {
 }
 
 /// An operation that responds with JSON or, for metrics, text.
-fn json_operation(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode]) -> Value {
+pub(crate) fn json_operation(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode]) -> Value {
     let mut responses = errors(&[&COMMON_ERRORS[..], codes].concat());
     let content = if id == "metrics" { "application/openmetrics-text" } else { "application/json" };
     responses["200"] = json!({ "description": "Success", "content": { content: {} } });
@@ -443,7 +358,7 @@ fn multi_key_paths() -> Map<String, Value> {
 }
 
 /// The routes that use the same JSON as the NATS API.
-fn json_paths() -> Map<String, Value> {
+pub(crate) fn json_paths() -> Map<String, Value> {
     let key = json!({ "name": "key", "in": "query", "required": true, "schema": schema("Key") });
     let mut set = json_operation(
         "set",
@@ -494,11 +409,11 @@ fn report_path(id: &str, summary: &str, schema: Value) -> (String, Value) {
     (format!("/v1/{id}"), json!({ "get": operation }))
 }
 
-fn query(name: &str, schema: Value) -> Value {
+pub(crate) fn query(name: &str, schema: Value) -> Value {
     json!({ "name": name, "in": "query", "schema": schema })
 }
 
-fn header(name: &str, schema: Value) -> Value {
+pub(crate) fn header(name: &str, schema: Value) -> Value {
     json!({ "name": name, "in": "header", "schema": schema })
 }
 

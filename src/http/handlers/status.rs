@@ -25,12 +25,12 @@ use crate::types::ErrorCode;
 
 /// The state of these handlers.
 #[derive(Clone)]
-pub(in crate::http) struct StatusState {
-    pub(in crate::http) view: Arc<dyn NodeView>,
+pub(crate) struct StatusState {
+    pub(crate) view: Arc<dyn NodeView>,
     /// `cache` or `sidecar`.
-    pub(in crate::http) service: &'static str,
+    pub(crate) service: &'static str,
     /// Cancelled when the node is about to leave, which fails `/ready`.
-    pub(in crate::http) shutdown: CancellationToken,
+    pub(crate) shutdown: CancellationToken,
 }
 
 impl StatusState {

@@ -10,7 +10,8 @@ use super::metrics::members_by_state;
 use super::view::{NodeView, OwnerView};
 use crate::health::NodeLoad;
 use crate::node::{
-    LossWait, MemberStatus, MoveStatus, PartitionStatus, Phase, ReservationStatus, Ring, Status, Suspended,
+    LearnerStatus, LossWait, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, ReservationStatus, Ring,
+    ShortOfMemory, Status, Suspended,
 };
 use crate::types::{Epoch, KeyHash, NodeName, PartitionCount, PartitionId, ReplicationSettings};
 
@@ -32,10 +33,8 @@ struct OwnerBody<'a> {
     suspended: Option<Suspended>,
     /// The responding node, as in every other response.
     node: NodeName,
-    /// Legacy alias of `node`.
+    /// The same as `node`. Clients of the first routes read this name.
     this_node: NodeName,
-    /// Legacy alias of `in_sync`.
-    replicas: Vec<NodeName>,
 }
 
 #[derive(Serialize)]
@@ -62,10 +61,8 @@ struct RingStats<'a> {
     nodes_by_state: Value,
     zones: Vec<&'a str>,
     moves: Vec<Value>,
-    /// Legacy alias of `nodes`.
+    /// The same as `nodes`. Clients of the first routes read this name.
     members: &'a [MemberStatus],
-    /// Legacy alias of `nodes_by_state`.
-    members_by_state: Value,
 }
 
 #[derive(Serialize)]
@@ -94,8 +91,6 @@ struct RingBody<'a> {
     phase: Phase,
     suspended: Option<Suspended>,
     plan_version: u64,
-    /// Legacy alias of `plan_version`.
-    version: u64,
     #[serde(flatten)]
     replication: ReplicationSettings,
     #[serde(rename = "places_kept")]
@@ -104,23 +99,38 @@ struct RingBody<'a> {
     nodes: &'a [MemberStatus],
 }
 
-/// One partition. Its `replicas` field is a legacy alias of `in_sync`.
 #[derive(Serialize)]
 pub(in crate::http) struct PartitionBody<'a> {
-    #[serde(flatten)]
-    status: &'a PartitionStatus,
+    partition: PartitionId,
+    owner: Option<&'a NodeName>,
+    epoch: Epoch,
+    state: PartitionState,
     in_sync: &'a [NodeName],
+    learners: &'a [LearnerStatus],
+    short_of_memory: &'a [ShortOfMemory],
+    under_replicated: bool,
+    #[serde(rename = "waits")]
+    loss_wait: Option<&'a LossWait>,
 }
 
 fn partition_body(status: &PartitionStatus) -> PartitionBody<'_> {
-    PartitionBody { status, in_sync: &status.replicas }
+    PartitionBody {
+        partition: status.partition,
+        owner: status.owner.as_ref(),
+        epoch: status.epoch,
+        state: status.state,
+        in_sync: &status.replicas,
+        learners: &status.learners,
+        short_of_memory: &status.short_of_memory,
+        under_replicated: status.under_replicated,
+        loss_wait: status.waits.as_ref(),
+    }
 }
 
 /// `{"key","partition","partitions","key_hash","owner","is_local","epoch","in_sync","waits","suspended","node"}`.
 pub fn owner(view: &dyn NodeView, key: &str) -> String {
     let OwnerView { partition, owner, epoch, replicas, waits, suspended } = view.owner(key.as_bytes());
     let node = view.node();
-    let in_sync = replicas.clone();
     let is_local = owner.as_ref() == Some(&node);
     let this_node = node.clone();
     let shape = view.ring_handle().map(Ring::shape);
@@ -133,12 +143,11 @@ pub fn owner(view: &dyn NodeView, key: &str) -> String {
         owner,
         is_local,
         epoch,
-        in_sync,
+        in_sync: replicas,
         loss_wait: waits,
         suspended,
         node,
         this_node,
-        replicas,
     })
 }
 
@@ -170,11 +179,10 @@ fn ring_stats(status: &Status) -> RingStats<'_> {
         replication: status.rules,
         waiting: status.waiting().count(),
         nodes: &status.members,
-        nodes_by_state: states.clone(),
+        nodes_by_state: states,
         zones,
         moves: status.moves.iter().map(move_json).collect(),
         members: &status.members,
-        members_by_state: states,
     }
 }
 
@@ -215,7 +223,6 @@ pub fn ring(status: &Status) -> String {
         phase: status.phase,
         suspended: status.suspended,
         plan_version: status.plan_version,
-        version: status.plan_version,
         replication: status.rules,
         reservations: &status.places_kept,
         partitions: status.partitions.iter().map(partition_body).collect(),

@@ -2,8 +2,8 @@
 //!
 //! HTTP and plain NATS queries share this code, so they return the same JSON. Start at [`NodeView`]. [`bodies`] renders
 //! a view as JSON, `metrics` converts its contents to metrics, and [`front`] implements it for a cache node.
-//! `sidecar` does that for a sidecar, and `any_service` has what the two share. `overview` combines the reports of
-//! all nodes for the web UI, and `ring_health` supplies the health verdict.
+//! `service_view` does that for other services, and `any_service` has what the two share. `overview` combines the
+//! reports of all nodes for the web UI, and `ring_health` supplies the health verdict.
 
 mod any_service;
 #[doc(hidden)]
@@ -13,7 +13,7 @@ mod metrics;
 pub(super) mod overview;
 pub(super) mod ring_health;
 #[cfg(feature = "cli")]
-pub(super) mod sidecar;
+pub(crate) mod service_view;
 mod view;
 
 pub use metrics::{cache_metrics, node_gauges};

@@ -31,7 +31,7 @@ const DISCARDED_BYTES_MAX: usize = 16 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The body of a request, either as hyper provides it or boxed by axum.
-pub(in crate::http) trait RequestBody:
+pub(crate) trait RequestBody:
     HttpBody<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'static
 {
 }
@@ -40,33 +40,29 @@ impl<B: HttpBody<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'sta
 
 /// Reads bodies within an admission budget.
 #[derive(Debug, Clone)]
-pub(in crate::http) struct BodyReader {
-    pub(in crate::http) budget: Arc<AdmissionBudget>,
+pub(crate) struct BodyReader {
+    pub(crate) budget: Arc<AdmissionBudget>,
     body_timeout: Duration,
     body_max_bytes: usize,
 }
 
 /// A body that holds its part of the budget until dropped.
 #[derive(Debug)]
-pub(in crate::http) struct BudgetedBody {
-    pub(in crate::http) bytes: Bytes,
+pub(crate) struct BudgetedBody {
+    pub(crate) bytes: Bytes,
     _reservation: Option<BudgetPermit>,
 }
 
 impl BodyReader {
     /// Creates a reader with a budget of its own, in which `limits.all_bodies_bytes` of bodies fit.
-    pub(in crate::http) fn new(limits: RequestLimits, body_max_bytes: usize) -> Self {
+    pub(crate) fn new(limits: RequestLimits, body_max_bytes: usize) -> Self {
         let budget =
             AdmissionBudget::with_room_for(BudgetShare::Requests, limits.all_bodies_bytes.saturating_mul(BODY_COPIES));
         Self { budget, body_timeout: limits.body_timeout, body_max_bytes }
     }
 
     /// Reads the body. An oversized body is rejected, and holds no memory once detected.
-    pub(in crate::http) async fn read(
-        &self,
-        headers: &HeaderMap,
-        mut body: impl RequestBody,
-    ) -> Result<BudgetedBody, ApiError> {
+    pub(crate) async fn read(&self, headers: &HeaderMap, mut body: impl RequestBody) -> Result<BudgetedBody, ApiError> {
         let content_length =
             headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()).and_then(|value| value.parse().ok());
         if let Some(size) = content_length.filter(|size| *size > self.body_max_bytes) {

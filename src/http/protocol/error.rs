@@ -26,44 +26,44 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    pub(in crate::http) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         ServiceError::new(code, message).into()
     }
 
-    pub(in crate::http) fn not_executed(code: ErrorCode, detail: &str) -> Self {
+    pub(crate) fn not_executed(code: ErrorCode, detail: &str) -> Self {
         ServiceError::not_executed(code, detail).into()
     }
 
-    pub(in crate::http) fn bad_request(message: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::BadRequest, message)
     }
 
     /// The rejection of a request whose sender is known, but not allowed to send it.
-    pub(in crate::http) fn forbidden(detail: &str) -> Self {
+    pub(crate) fn forbidden(detail: &str) -> Self {
         Self { status: StatusCode::FORBIDDEN, ..Self::not_executed(ErrorCode::Unauthorized, detail) }
     }
 
-    pub(in crate::http) fn unavailable(message: impl Into<String>) -> Self {
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Unavailable, message)
     }
 
-    pub(in crate::http) fn overloaded(message: impl Into<String>) -> Self {
+    pub(crate) fn overloaded(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Overloaded, message)
     }
 
     /// The rejection of a request whose response has no room in the admission budget.
-    pub(in crate::http) fn no_memory_for_response() -> Self {
+    pub(crate) fn no_memory_for_response() -> Self {
         Self::not_executed(ErrorCode::Overloaded, "this node has no free memory for large responses; retry later")
     }
 
     /// Adds a top-level field beside `error`.
-    pub(in crate::http) fn with(mut self, field: &'static str, value: Value) -> Self {
+    pub(crate) fn with(mut self, field: &'static str, value: Value) -> Self {
         self.extra_fields.push((field, value));
         self
     }
 
     /// Adds a response header.
-    pub(in crate::http) fn with_header(mut self, name: HeaderName, value: &'static str) -> Self {
+    pub(crate) fn with_header(mut self, name: HeaderName, value: &'static str) -> Self {
         self.headers.push((name, HeaderValue::from_static(value)));
         self
     }

@@ -282,7 +282,7 @@ fn directive_durations(headers: &HeaderMap, names: [&str; 2]) -> Result<[Option<
 }
 
 /// Rejects a body that is compressed or otherwise encoded. The server decodes only the transfer coding `chunked`.
-pub(in crate::http) fn reject_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) fn reject_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
     let has_other_than = |name: HeaderName, plain: &[u8]| {
         let codings = headers.get_all(name).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
         codings

@@ -3,44 +3,14 @@
 use std::time::Duration;
 
 /// The memory of a connection while it is not idle: hyper's buffers, a handler, and one small request and response.
-pub(in crate::http) const ACTIVE_CONNECTION_BYTES: usize = 32 * 1024;
+pub(crate) const ACTIVE_CONNECTION_BYTES: usize = 32 * 1024;
 /// A body up to this size needs no admission of its own, because `ACTIVE_CONNECTION_BYTES` covers it.
-pub(in crate::http) const UNCOUNTED_BYTES: usize = 4 * 1024;
+pub(crate) const UNCOUNTED_BYTES: usize = 4 * 1024;
 
 /// Marks an event stream whose handler has a limit of its own. Its connection stops counting against the listener's
 /// limits, so that it takes no room from other requests, and closes when the stream ends.
 #[derive(Clone)]
-pub(in crate::http) struct CountedByHandler;
-
-/// The number of watches that a stateful node accepts.
-#[cfg(feature = "cli")]
-#[derive(Clone, Copy)]
-pub(in crate::http) struct WatchLimit {
-    pub(in crate::http) count: u64,
-    /// The setting that determines it.
-    pub(in crate::http) resource: &'static str,
-}
-
-#[cfg(feature = "cli")]
-impl WatchLimit {
-    /// Several times the memory of a watch.
-    const MEMORY_BYTES_PER_WATCH: u64 = 96 * 1024;
-    /// For other connections, which take half of the descriptors up to 4,096, and for the worker, NATS and files.
-    const RESERVED_DESCRIPTORS_MAX: u64 = 8192;
-
-    pub(in crate::http) fn new(memory_bytes: u64, descriptors: Option<u64>) -> Self {
-        let by_memory = memory_bytes / Self::MEMORY_BYTES_PER_WATCH;
-
-        let descriptors = descriptors.unwrap_or(u64::MAX);
-        let by_descriptors = descriptors - Self::RESERVED_DESCRIPTORS_MAX.min(descriptors / 4 * 3);
-
-        if by_memory <= by_descriptors {
-            Self { count: by_memory, resource: "--memory" }
-        } else {
-            Self { count: by_descriptors, resource: "its limit of open files" }
-        }
-    }
-}
+pub(crate) struct CountedByHandler;
 
 /// Bounds on requests, for [`AppState::new`](crate::http::AppState::new).
 ///

@@ -7,25 +7,21 @@
 mod body;
 mod error;
 mod header_kinds;
-pub(super) mod headers;
+pub(crate) mod headers;
 mod invalidation_body;
 mod limits;
-pub(super) mod parameters;
-#[cfg(feature = "cli")]
-pub(super) mod reply_events;
+pub(crate) mod parameters;
 pub(super) mod response;
-pub(super) mod rights;
+pub(crate) mod rights;
 #[cfg(feature = "cli")]
 pub(crate) mod state_json;
 
-pub(super) use body::{BodyReader, RequestBody};
+pub(crate) use body::{BodyReader, RequestBody};
 pub use error::ApiError;
 pub(super) use header_kinds::HeaderKinds;
 pub(super) use invalidation_body::reject_filter_in_body;
 pub use limits::RequestLimits;
-#[cfg(feature = "cli")]
-pub(super) use limits::WatchLimit;
-pub(super) use limits::{ACTIVE_CONNECTION_BYTES, CountedByHandler, UNCOUNTED_BYTES};
+pub(crate) use limits::{ACTIVE_CONNECTION_BYTES, CountedByHandler, UNCOUNTED_BYTES};
 
 /// Followed by the name of a stateful worker's read.
-pub(super) const WATCH_PREFIX: &str = "/v1/watch/";
+pub(crate) const WATCH_PREFIX: &str = "/v1/watch/";

@@ -49,14 +49,14 @@ pub(in crate::http) const KEYS_PREFIX: &str = "/v1/keys/";
 
 /// The key of `/v1/keys/?key=`. Browsers and proxies normalise paths, but leave a query alone.
 #[cold]
-pub(in crate::http) fn key_in_query(uri: &Uri) -> Result<String, ApiError> {
+pub(crate) fn key_in_query(uri: &Uri) -> Result<String, ApiError> {
     let key = parameter(uri.query().unwrap_or_default(), "key")?.unwrap_or_default();
     check_key(key.as_bytes())?;
     Ok(key)
 }
 
 /// Decodes and validates the key in the rest of a path, which may contain slashes.
-pub(in crate::http) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError> {
+pub(crate) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError> {
     if rest.bytes().all(|byte| byte != b'%') {
         check_key(rest.as_bytes())?;
         return Ok(rest.into());
@@ -81,7 +81,7 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError>
 /// Returns the decoded query parameter `name`, or `None` if it is absent.
 ///
 /// Unlike common form decoders, this rejects invalid UTF-8, because replacing bytes would make distinct keys collide.
-pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
+pub(crate) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
     if query.is_empty() {
         return Ok(None);
     }
@@ -104,7 +104,7 @@ pub(in crate::http) fn seconds_parameter(uri: &Uri, parameter: &str) -> Result<O
 }
 
 /// Parses a boolean query parameter, which defaults to false.
-pub(in crate::http) fn bool_parameter(query: &str, name: &str) -> Result<bool, ApiError> {
+pub(crate) fn bool_parameter(query: &str, name: &str) -> Result<bool, ApiError> {
     match parameter(query, name)?.as_deref() {
         None | Some("false" | "0") => Ok(false),
         Some("true" | "1") => Ok(true),
@@ -130,7 +130,7 @@ fn nonempty_parameter(uri: &Uri, name: &str) -> Result<Option<String>, ApiError>
 }
 
 /// Rejects unknown parameters, because ignoring a mistyped filter would select too many keys.
-pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
+pub(crate) fn reject_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
     if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
         let advice = match nearest_name(name, known.iter().copied()) {
             Some(nearest) => format!("did you mean \"{nearest}\"?"),
@@ -253,11 +253,7 @@ fn reject_option(spec: &Spec, kind: &str, name: &str, field: Option<&Field>) -> 
 }
 
 /// The request ID, from the header, or else from the body or the parameter.
-pub(in crate::http) fn request_id(
-    uri: &Uri,
-    headers: &HeaderMap,
-    in_body: &BodyOptions,
-) -> Result<Option<Bytes>, ApiError> {
+pub(crate) fn request_id(uri: &Uri, headers: &HeaderMap, in_body: &BodyOptions) -> Result<Option<Bytes>, ApiError> {
     match headers::idempotency_key(headers)?.or_else(|| in_body.request_id.clone()) {
         None => Ok(nonempty_parameter(uri, "request_id")?.map(Bytes::from)),
         request_id => Ok(request_id),

@@ -32,7 +32,7 @@ impl TokenRole {
     }
 
     /// The role that a command or call needs.
-    pub(in crate::http) fn for_operation(is_read_only: bool) -> Self {
+    pub(crate) fn for_operation(is_read_only: bool) -> Self {
         if is_read_only { Self::Read } else { Self::Write }
     }
 }
@@ -55,30 +55,30 @@ pub(in crate::http) struct GrantedRights {
 
 /// The sender of a request that has passed authentication. Without a named token, it has all rights.
 #[derive(Clone, Default)]
-pub(in crate::http) struct Principal(pub(in crate::http) Option<Arc<GrantedRights>>);
+pub(crate) struct Principal(pub(in crate::http) Option<Arc<GrantedRights>>);
 
 impl Principal {
     /// `None` without a named token.
-    pub(in crate::http) fn rights(&self) -> Option<&Rights> {
+    pub(crate) fn rights(&self) -> Option<&Rights> {
         self.0.as_deref().map(|granted| &granted.rights)
     }
 
-    pub(in crate::http) fn has_all_keys(&self) -> bool {
+    pub(crate) fn has_all_keys(&self) -> bool {
         self.rights().is_none_or(|rights| rights.prefixes.is_none())
     }
 
-    pub(in crate::http) fn has_role(&self, role: TokenRole) -> bool {
+    pub(crate) fn has_role(&self, role: TokenRole) -> bool {
         self.rights().is_none_or(|rights| rights.role >= role)
     }
 
     /// For a prefix in place of the key, this tells whether the principal has every key with that prefix.
-    pub(in crate::http) fn has_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let prefixes = self.rights().and_then(|rights| rights.prefixes.as_ref());
 
         prefixes.is_none_or(|prefixes| prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes())))
     }
 
-    pub(in crate::http) fn require_role(&self, role: TokenRole) -> Result<(), ApiError> {
+    pub(crate) fn require_role(&self, role: TokenRole) -> Result<(), ApiError> {
         match self.rights() {
             Some(rights) if rights.role < role => Err(ApiError::forbidden(&format!(
                 "token '{}' has the role {}, but this request needs the role {}",
@@ -90,7 +90,7 @@ impl Principal {
         }
     }
 
-    pub(in crate::http) fn require_key(&self, key: &[u8]) -> Result<(), ApiError> {
+    pub(crate) fn require_key(&self, key: &[u8]) -> Result<(), ApiError> {
         if self.has_key(key) {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl Principal {
     }
 
     /// Requires every key with this prefix. An empty prefix stands for all keys.
-    pub(in crate::http) fn require_prefix(&self, prefix: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_prefix(&self, prefix: &str) -> Result<(), ApiError> {
         match prefix {
             "" => self.require_all_keys(),
             _ if self.has_key(prefix.as_bytes()) => Ok(()),
@@ -107,12 +107,12 @@ impl Principal {
         }
     }
 
-    pub(in crate::http) fn require_all_keys(&self) -> Result<(), ApiError> {
+    pub(crate) fn require_all_keys(&self) -> Result<(), ApiError> {
         if self.has_all_keys() { Ok(()) } else { Err(self.outside_prefixes("all keys")) }
     }
 
     /// Completes when the principal's token is removed or changed.
-    pub(in crate::http) async fn revoked(self) {
+    pub(crate) async fn revoked(self) {
         match self.0 {
             Some(granted) => granted.revoked.cancelled().await,
             None => std::future::pending().await,

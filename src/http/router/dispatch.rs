@@ -17,9 +17,9 @@ use super::browser::{BrowserDecision, BrowserPolicy};
 #[cfg(feature = "cli")]
 use super::fast_path::FastPath;
 #[cfg(feature = "cli")]
-use super::routes::{sidecar_routes, stateful_routes, unprotected_app};
+use super::routes::unprotected_app;
 #[cfg(feature = "cli")]
-use crate::http::handlers::{AppState, sidecar::SidecarState, stateful::StatefulState};
+use crate::http::handlers::AppState;
 use crate::http::protocol::RequestBody;
 #[cfg(feature = "cli")]
 use crate::types::AdmissionBudget;
@@ -105,21 +105,8 @@ impl App {
         Self { fast_path: Some(FastPath::new(state, access)), ..app }
     }
 
-    /// Like `new`, for a sidecar.
-    pub(crate) fn for_sidecar(state: SidecarState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
-        Self::without_fast_path(sidecar_routes(state), access, browser_policy)
-    }
-
-    /// Like `new`, for a sidecar with `--state`.
-    pub(crate) fn for_stateful_sidecar(
-        state: StatefulState,
-        access: Option<Access>,
-        browser_policy: BrowserPolicy,
-    ) -> Self {
-        Self::without_fast_path(stateful_routes(state), access, browser_policy)
-    }
-
-    fn without_fast_path(routes: Router, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
+    /// Like `new`, for the routes of another service than the cache.
+    pub(crate) fn without_fast_path(routes: Router, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
         let routes = access.into_iter().fold(routes, require_auth);
         Self { routes, fast_path: None, browser_policy: Some(Arc::new(browser_policy)), serves_ui: false }
     }

@@ -14,7 +14,7 @@ mod fast_path;
 mod guard;
 #[cfg(feature = "cli")]
 mod route_rights;
-mod routes;
+pub(crate) mod routes;
 #[cfg(feature = "cli")]
 mod startup;
 #[cfg(feature = "cli")]

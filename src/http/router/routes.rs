@@ -1,7 +1,6 @@
 //! The route table, and the responses to unknown paths and methods. A new route also needs a row in `route_rights`.
 
 use std::sync::Arc;
-#[cfg(feature = "cli")]
 use std::time::Duration;
 
 use axum::http::{Method, Uri};
@@ -16,13 +15,7 @@ use super::guard::GuardedRoute;
 use crate::http::handlers::actions::actions;
 use crate::http::handlers::{AppState, json_api, openapi, rest, status, watch};
 use crate::http::protocol::{ApiError, WATCH_PREFIX};
-use crate::types::{ErrorCode, nearest_name};
-#[cfg(feature = "cli")]
-use crate::{
-    http::handlers::{reply_watch, sidecar, stateful},
-    http::protocol::RequestLimits,
-    types::AdmissionBudget,
-};
+use crate::types::{AdmissionBudget, ErrorCode, nearest_name};
 
 /// The cache's endpoints other than [`actions`], listed in 404 and 405 responses.
 const ENDPOINTS: [&str; 14] = [
@@ -41,19 +34,8 @@ const ENDPOINTS: [&str; 14] = [
     "DELETE /v1/keys?prefix=&tag=&all=",
     "GET /hot?limit=",
 ];
-#[cfg(feature = "cli")]
-const SIDECAR_ENDPOINTS: [&str; 2] = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
-#[cfg(feature = "cli")]
-const STATEFUL_ENDPOINTS: [&str; 6] = [
-    "POST /v1/call/{operation}?key=&request_id=",
-    "GET /v1/watch/{operation}?key=&body=",
-    "GET /v1/state?prefix=&limit=&cursor=&failing=",
-    "GET /v1/state/{key}",
-    "PUT /v1/state/{key}",
-    "DELETE /v1/state/{key}?purge=",
-];
 /// The endpoints that every node has.
-const STATUS_ENDPOINTS: [&str; 11] = [
+pub(crate) const STATUS_ENDPOINTS: [&str; 11] = [
     "GET /owner?key=",
     "GET /stats",
     "GET /health",
@@ -102,7 +84,8 @@ pub fn app(state: AppState) -> Router {
 pub(super) fn unprotected_app(state: AppState) -> Router {
     let timeout = state.limits.request_timeout;
     let budget = Arc::clone(state.budget());
-    Router::new()
+
+    let routes = Router::new()
         .route("/set", post(json_api::set))
         .route("/get", get(json_api::get))
         .route("/delete", delete(json_api::delete))
@@ -115,58 +98,31 @@ pub(super) fn unprotected_app(state: AppState) -> Router {
         .route("/hot", get(json_api::hot))
         .merge(status_routes(state.status_state()))
         .route("/openapi.json", get(|| std::future::ready(Json(openapi::document()))))
-        .method_not_allowed_fallback(async |method: Method, uri: Uri| wrong_method(&endpoints(), &method, &uri))
-        .fallback(async |uri: Uri| unknown_path(&endpoints(), &uri))
-        .with_state(Arc::new(state))
-        .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(&budget) }))
+        .with_state(Arc::new(state));
+
+    with_fallbacks(routes, endpoints(), timeout, budget)
 }
 
-/// The routes of a sidecar, for a caller that applies a `BrowserPolicy`.
-#[cfg(feature = "cli")]
-pub(super) fn sidecar_routes(state: sidecar::SidecarState) -> Router {
-    let routes = Router::new()
-        .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(sidecar::call))
-        .route("/v1/grant", get(sidecar::grant))
-        .route("/openapi.json", get(|| std::future::ready(Json(openapi::sidecar_document()))))
-        .merge(status_routes(state.status.clone()));
-
-    let call_timeout = state.call_timeout();
-    finish_sidecar_routes(routes.with_state(Arc::new(state)), &SIDECAR_ENDPOINTS, call_timeout)
-}
-
-/// Like `sidecar_routes`, with `--state`.
-#[cfg(feature = "cli")]
-pub(super) fn stateful_routes(state: stateful::StatefulState) -> Router {
-    let key_methods = || get(stateful::get).put(stateful::set).delete(stateful::delete);
-    let routes = Router::new()
-        .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(stateful::call))
-        .route(&format!("{WATCH_PREFIX}{{operation}}"), get(reply_watch::watch))
-        .route("/v1/state", get(stateful::list))
-        .route(stateful::STATE_PREFIX, key_methods())
-        .route(&format!("{}{{*key}}", stateful::STATE_PREFIX), key_methods())
-        .route("/openapi.json", get(|| std::future::ready(Json(openapi::stateful_document()))))
-        .merge(status_routes(state.status.clone()));
-
-    let call_timeout = state.call_timeout;
-    finish_sidecar_routes(routes.with_state(Arc::new(state)), &STATEFUL_ENDPOINTS, call_timeout)
-}
-
-/// Adds the responses to unknown paths and methods, and a request timeout that leaves a call its own.
-#[cfg(feature = "cli")]
-fn finish_sidecar_routes(routes: Router, own_endpoints: &'static [&str], call_timeout: Duration) -> Router {
-    let timeout = RequestLimits::default().request_timeout + call_timeout;
-    let budget = AdmissionBudget::process();
-    let endpoints = move || Vec::from_iter(own_endpoints.iter().copied().chain(STATUS_ENDPOINTS).map(str::to_owned));
+/// Adds the responses to unknown paths and methods, and the request timeout. Those responses list `endpoints`.
+pub(crate) fn with_fallbacks(
+    routes: Router,
+    endpoints: Vec<String>,
+    timeout: Duration,
+    budget: Arc<AdmissionBudget>,
+) -> Router {
+    let endpoints: Arc<[String]> = endpoints.into();
+    let for_methods = Arc::clone(&endpoints);
 
     routes
         .method_not_allowed_fallback(move |method: Method, uri: Uri| {
-            std::future::ready(wrong_method(&endpoints(), &method, &uri))
+            std::future::ready(wrong_method(&for_methods, &method, &uri))
         })
-        .fallback(move |uri: Uri| std::future::ready(unknown_path(&endpoints(), &uri)))
-        .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(budget) }))
+        .fallback(move |uri: Uri| std::future::ready(unknown_path(&endpoints, &uri)))
+        .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(&budget) }))
 }
 
-fn status_routes<S: Clone + Send + Sync + 'static>(state: status::StatusState) -> Router<S> {
+/// The routes that every node has.
+pub(crate) fn status_routes<S: Clone + Send + Sync + 'static>(state: status::StatusState) -> Router<S> {
     Router::new()
         .route("/owner", get(status::owner))
         .route("/stats", get(status::stats))

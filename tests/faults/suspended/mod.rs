@@ -53,7 +53,7 @@ async fn wait_settled(nodes: &[NodeProcess]) {
     eventually(LIMIT, "every partition has three copies", || async {
         for node in nodes {
             let ring: Value = http.get(&node.url("/ring").await).await?.json();
-            let few = |row: &&Value| row["replicas"].as_array().is_none_or(|copies| copies.len() < NAMES.len());
+            let few = |row: &&Value| row["in_sync"].as_array().is_none_or(|copies| copies.len() < NAMES.len());
             if let Some(row) = ring["partitions"].as_array().and_then(|rows| rows.iter().find(few)) {
                 return Err(format!("{}: {row}", node.name));
             }

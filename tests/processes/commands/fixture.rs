@@ -45,7 +45,7 @@ pub(crate) async fn owners_seen_by(cluster: &Cluster, node: usize) -> Vec<Option
 /// The number of in-sync replicas of each partition, according to the first node's `/ring` endpoint.
 pub(crate) async fn replica_counts(cluster: &Cluster) -> Vec<usize> {
     let body = Http::new().get(&cluster.nodes[0].url("/ring").await).await.unwrap().json();
-    body["partitions"].as_array().unwrap().iter().map(|one| one["replicas"].as_array().unwrap().len()).collect()
+    body["partitions"].as_array().unwrap().iter().map(|one| one["in_sync"].as_array().unwrap().len()).collect()
 }
 
 async fn shared_out(cluster: &Cluster) -> Result<(), Vec<Option<String>>> {

@@ -83,7 +83,7 @@ async fn the_owner_is_who_stored_it(cluster: &Cluster) {
         assert_eq!((&owner["key"], &owner["owner"]), (&json!(key), &set["node"]), "{owner}");
 
         let text = run_cli(cluster, &["owner", &key]).await;
-        let replicas: Vec<&str> = owner["replicas"].as_array().unwrap().iter().map(|r| r.as_str().unwrap()).collect();
+        let replicas: Vec<&str> = owner["in_sync"].as_array().unwrap().iter().map(|r| r.as_str().unwrap()).collect();
         let expected = format!(
             "{} owns partition {} at epoch {}, in sync with {}\n",
             replicas[0],

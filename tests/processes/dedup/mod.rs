@@ -62,7 +62,7 @@ impl RestartableRing {
             let url = node.url("/ring").await;
             eventually(READY, &format!("{} sees a whole ring", node.name), || async {
                 let ring = http.get(&url).await?.json();
-                let copies = |partition: &serde_json::Value| partition["replicas"].as_array().map_or(0, Vec::len);
+                let copies = |partition: &serde_json::Value| partition["in_sync"].as_array().map_or(0, Vec::len);
                 let partitions = ring["partitions"].as_array().ok_or("no partitions")?;
                 let few = partitions.iter().filter(|one| one["state"] != "serving" || copies(one) < 3).count();
 

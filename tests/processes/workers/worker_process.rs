@@ -19,7 +19,7 @@ async fn start(server: &NatsServer, setup: &str, is_supervised: bool, worker: &s
     let mut command: Command = WorkerRing::new(server.url()).await.command_of(Path::new("python3"), "-c");
 
     command.args([&script, PROGRAM]).args(arguments.split(' ')).args(["sh", "-c", worker]);
-    command.env("NATS_RING_WATCHED", is_supervised.to_string());
+    command.env("NATS_RING_SUPERVISE", is_supervised.to_string());
 
     let node = NodeProcess::spawn_command("w1", command);
     node.wait_ready(LIMIT).await;

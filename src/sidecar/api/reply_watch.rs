@@ -13,9 +13,9 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 
+use super::reply_events::{self, KEEP_ALIVE};
 use super::stateful::{StatefulState, check_json};
 use crate::http::protocol::parameters::{key_in_query, parameter, reject_unknown};
-use crate::http::protocol::reply_events::{self, KEEP_ALIVE};
 use crate::http::protocol::rights::Principal;
 use crate::http::protocol::{ApiError, CountedByHandler, UNCOUNTED_BYTES, WATCH_PREFIX};
 use crate::service::{Service, ServiceError};
@@ -55,7 +55,7 @@ impl Drop for WatchPermit {
     }
 }
 
-pub(in crate::http) async fn watch(
+pub(super) async fn watch(
     State(state): State<Arc<StatefulState>>,
     principal: Principal,
     uri: Uri,

@@ -13,16 +13,18 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::sidecar::{CALL_PREFIX, worker_response};
-use super::status::StatusState;
+use super::calls::{CALL_PREFIX, worker_response};
+use super::watch_limit::WatchLimit;
 use crate::cache::check_key;
 use crate::cache::json::{BodyOptions, strip_bom};
 use crate::host::container::descriptor_limit;
-use crate::http::introspection::sidecar::{SidecarService, SidecarView};
+use crate::http::handlers::status::StatusState;
+use crate::http::introspection::service_view::ServiceView;
 use crate::http::protocol::headers::reject_encoded;
 use crate::http::protocol::parameters::{self, bool_parameter, key_in_path, key_in_query, parameter, reject_unknown};
 use crate::http::protocol::rights::{Principal, TokenRole};
-use crate::http::protocol::{ApiError, BodyReader, RequestLimits, WatchLimit, state_json};
+use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
+use crate::http::state_json;
 use crate::metrics::Metrics;
 use crate::node::Ring;
 use crate::rpc::Rejection;
@@ -31,7 +33,7 @@ use crate::sidecar::Passthrough;
 use crate::state::{self, FullReply, InternalOperation, StateClient, StateService};
 use crate::types::{AdmissionBudget, ErrorCode, RequestId, RingName};
 
-pub(in crate::http) const STATE_PREFIX: &str = "/v1/state/";
+pub(super) const STATE_PREFIX: &str = "/v1/state/";
 const DEFAULT_LIST_LIMIT: usize = 100;
 
 pub(crate) struct StatefulState {
@@ -42,8 +44,8 @@ pub(crate) struct StatefulState {
     body_reader: BodyReader,
     passthrough: Passthrough,
     /// How long a caller waits for its reply.
-    pub(in crate::http) call_timeout: Duration,
-    pub(in crate::http) status: StatusState,
+    pub(super) call_timeout: Duration,
+    pub(super) status: StatusState,
 }
 
 impl StatefulState {
@@ -59,8 +61,7 @@ impl StatefulState {
         let mut body_reader = BodyReader::new(RequestLimits::default(), body_max_bytes);
         body_reader.budget = Arc::clone(AdmissionBudget::process());
 
-        let view =
-            SidecarView { ring: ring.clone(), metrics, service: Some(SidecarService::Stateful(Arc::clone(&service))) };
+        let view = ServiceView { ring: ring.clone(), metrics, service: Some(service.clone()) };
         let status = StatusState { view: Arc::new(view), service: "state", shutdown };
         let client = StateClient::new(Arc::new(ring.clone())).with_timeout(call_timeout);
         let watch_limit = WatchLimit::new(service.memory_bytes(), descriptor_limit());
@@ -89,7 +90,7 @@ impl StatefulState {
 }
 
 /// `POST /v1/call/{operation}`. The call always has a request ID, so the ring retries it through a failover.
-pub(in crate::http) async fn call(
+pub(super) async fn call(
     State(state): State<Arc<StatefulState>>,
     principal: Principal,
     uri: Uri,
@@ -187,7 +188,7 @@ fn json_response(body: impl IntoResponse) -> Response {
 }
 
 /// `GET /v1/state?prefix=&limit=&cursor=&failing=`.
-pub(in crate::http) async fn list(
+pub(super) async fn list(
     State(state): State<Arc<StatefulState>>,
     principal: Principal,
     uri: Uri,
@@ -215,7 +216,7 @@ pub(in crate::http) async fn list(
 }
 
 /// `GET /v1/state/{key}`.
-pub(in crate::http) async fn get(
+pub(super) async fn get(
     State(state): State<Arc<StatefulState>>,
     principal: Principal,
     uri: Uri,
@@ -229,7 +230,7 @@ pub(in crate::http) async fn get(
 }
 
 /// `PUT /v1/state/{key}`.
-pub(in crate::http) async fn set(
+pub(super) async fn set(
     State(state): State<Arc<StatefulState>>,
     principal: Principal,
     uri: Uri,
@@ -252,7 +253,7 @@ pub(in crate::http) async fn set(
 }
 
 /// `DELETE /v1/state/{key}?purge=`.
-pub(in crate::http) async fn delete(
+pub(super) async fn delete(
     State(state): State<Arc<StatefulState>>,
     principal: Principal,
     uri: Uri,

@@ -13,10 +13,10 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::status::StatusState;
 use crate::cache::check_key;
 use crate::cache::json::strip_bom;
-use crate::http::introspection::sidecar::{SidecarService, SidecarView};
+use crate::http::handlers::status::StatusState;
+use crate::http::introspection::service_view::ServiceView;
 use crate::http::protocol::parameters::{parameter, reject_unknown};
 use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
@@ -26,13 +26,13 @@ use crate::service::{ResponseHead, Service, ServiceError};
 use crate::sidecar::{BodyLabel, CallResponse, HttpCall, WorkerService};
 use crate::types::{AdmissionBudget, PartitionId};
 
-pub(in crate::http) const CALL_PREFIX: &str = "/v1/call/";
+pub(super) const CALL_PREFIX: &str = "/v1/call/";
 
 pub(crate) struct SidecarState {
     ring: Ring,
     service: Arc<WorkerService>,
     body_reader: BodyReader,
-    pub(in crate::http) status: StatusState,
+    pub(super) status: StatusState,
 }
 
 impl SidecarState {
@@ -46,20 +46,19 @@ impl SidecarState {
         let mut body_reader = BodyReader::new(RequestLimits::default(), body_max_bytes);
         body_reader.budget = Arc::clone(AdmissionBudget::process());
 
-        let view =
-            SidecarView { ring: ring.clone(), metrics, service: Some(SidecarService::Plain(Arc::clone(&service))) };
+        let view = ServiceView { ring: ring.clone(), metrics, service: Some(service.clone()) };
         let status = StatusState { view: Arc::new(view), service: "sidecar", shutdown };
 
         Self { ring, service, body_reader, status }
     }
 
-    pub(in crate::http) fn call_timeout(&self) -> Duration {
+    pub(super) fn call_timeout(&self) -> Duration {
         self.service.limits.http_timeout
     }
 }
 
 /// `POST /v1/call/{operation}`.
-pub(in crate::http) async fn call(
+pub(super) async fn call(
     State(state): State<Arc<SidecarState>>,
     principal: Principal,
     uri: Uri,
@@ -122,7 +121,7 @@ pub(super) fn worker_response(head: ResponseHead, body: Bytes) -> Result<Respons
 }
 
 /// `GET /v1/grant?partition=&token=`.
-pub(in crate::http) async fn grant(State(state): State<Arc<SidecarState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
+pub(super) async fn grant(State(state): State<Arc<SidecarState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let query = uri.query().unwrap_or_default();
     let partition = parameter(query, "partition")?.and_then(|number| number.parse().ok()).map(PartitionId::new);
     let Some((partition, token)) = partition.zip(parameter(query, "token")?) else {

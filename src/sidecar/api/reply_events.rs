@@ -11,11 +11,11 @@ use crate::state::{Cursor, ReplyEvent, SharedEvent};
 
 const CURSOR_ID_PREFIX: &str = "c";
 /// Without an empty line, which some clients would report as an event.
-pub(in crate::http) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
+pub(super) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
 
 /// Starts the first event, or a keep-alive. A browser then reconnects after a second, and identifies itself as
 /// reconnecting by sending the ID.
-pub(in crate::http) fn preamble(cursor: Option<&Cursor>) -> Bytes {
+pub(super) fn preamble(cursor: Option<&Cursor>) -> Bytes {
     let id_line = cursor.map_or_else(|| "id: 1\n".to_owned(), id_line);
 
     format!("retry: 1000\n{id_line}").into()
@@ -26,13 +26,13 @@ fn id_line(cursor: &Cursor) -> String {
 }
 
 /// `None` for the ID of a watch without a cursor, or any other.
-pub(in crate::http) fn cursor_in_id(id: &[u8]) -> Option<Cursor> {
+pub(super) fn cursor_in_id(id: &[u8]) -> Option<Cursor> {
     let encoded = str::from_utf8(id).ok()?.strip_prefix(CURSOR_ID_PREFIX)?;
 
     Cursor::parse(&BASE64_URL.decode(encoded.trim_end_matches('=')).ok()?).ok()
 }
 
-pub(in crate::http) fn encode(shared: &SharedEvent) -> Bytes {
+pub(super) fn encode(shared: &SharedEvent) -> Bytes {
     let json_of = |error: &ServiceError| error_body(&error.code, &error.message);
     let id_line = shared.continuation.as_ref().map(|next| id_line(&next.cursor)).unwrap_or_default();
     let event = |name_line, data: &[u8]| encode_event(name_line, data, &id_line);

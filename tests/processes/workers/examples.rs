@@ -115,7 +115,7 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
 
     let backup = folder.path().join("backup").display().to_string();
     publish(10).await;
-    billing.nats(&format!("stream backup ORDERS {backup} --no-progress --no-consumers")).await;
+    billing.nats(&format!("backup stream ORDERS {backup} --no-progress --no-consumers")).await;
 
     billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
     billing.add_orders(64, json!({})).await;
@@ -123,7 +123,7 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
     assert_applied_and_stop(start(), 60).await;
 
     billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
-    billing.nats(&format!("stream restore {backup} --no-progress")).await;
+    billing.nats(&format!("backup restore stream {backup} --no-progress")).await;
     assert_applied_and_stop(start(), 70).await;
 
     publish(1).await;

@@ -8,7 +8,7 @@ use crate::workers::consumer_group::{ConsumerGroup, wait_for_missed};
 
 async fn back_up(group: &ConsumerGroup) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    let command = format!("stream backup ORDERS {}/backup --no-progress --no-consumers", folder.path().display());
+    let command = format!("backup stream ORDERS {}/backup --no-progress --no-consumers", folder.path().display());
     group.billing.nats(&command).await;
 
     folder
@@ -16,7 +16,7 @@ async fn back_up(group: &ConsumerGroup) -> TempDir {
 
 async fn restore(group: &ConsumerGroup, folder: &TempDir) {
     group.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
-    group.billing.nats(&format!("stream restore {}/backup --no-progress", folder.path().display())).await;
+    group.billing.nats(&format!("backup restore stream {}/backup --no-progress", folder.path().display())).await;
 }
 
 #[tokio::test]

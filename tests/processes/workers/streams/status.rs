@@ -90,7 +90,7 @@ async fn the_lag_of_a_stopped_ring_is_unknown_after_its_stream_is_restored_from_
     let backup = folder.path().join("backup");
 
     billing.publish_numbers(1, 0..5).await;
-    billing.nats(&format!("stream backup ORDERS {} --no-progress", backup.display())).await;
+    billing.nats(&format!("backup stream ORDERS {} --no-progress", backup.display())).await;
     billing.publish_numbers(1, 5..10).await;
 
     let ring = group.join("a").await;
@@ -98,7 +98,7 @@ async fn the_lag_of_a_stopped_ring_is_unknown_after_its_stream_is_restored_from_
     ring.shutdown().await.unwrap();
 
     billing.nats("stream rm ORDERS --force").await;
-    billing.nats(&format!("stream restore {} --no-progress", backup.display())).await;
+    billing.nats(&format!("backup restore stream {} --no-progress", backup.display())).await;
     billing.publish_numbers(1, 10..15).await;
 
     billing.wait_for_stream_status(json!({ "last_sequence": 10, "lag": null })).await;

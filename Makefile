@@ -40,7 +40,7 @@ BOTH := --no-print-directory -j2
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-jobs sim-disks sim-watches sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
-.PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-release previous-all
+.PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-release
 .PHONY: test-kubernetes
 .PHONY: build-program server-beside install-beside
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short sim-long faults-short busy-short
@@ -66,7 +66,7 @@ test: ## tier 1: test every feature, with real NATS servers; ONLY='http lib::cac
 test-long: install clients previous ### run the remaining tests and the upgrade from the previous release; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --tier=checks $(ONLY)
 
-test-release: install clients previous-all ### run the longest tests and the upgrades from the older releases; takes ONLY
+test-release: install clients ### run the longest tests; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --tier=release-check $(ONLY)
 
 test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, Chromium and others
@@ -112,7 +112,7 @@ features: ### lint the library with each of its cargo features alone
 checks: ## tier 2: linters, the simulation, the remaining tests, and the upgrade from the previous release
 	@MAKE='$(MAKE)' scripts/verify.sh checks
 
-release-check: ## tier 3: instruction counts, the archive, installation, older upgrades, long fault campaigns and 100 nodes
+release-check: ## tier 3: instruction counts, the archive, installation, long fault campaigns and 100 nodes
 	@MAKE='$(MAKE)' scripts/verify.sh release-check
 
 verify: test checks ## tiers 1 and 2: everything a change must pass
@@ -256,9 +256,6 @@ clients: ### install the Python, Go and JavaScript clients and checkers that the
 
 previous: ### build the previous release, for the upgrade tests
 	@scripts/previous.sh
-
-previous-all: ### build all releases named in tests/previous-version
-	@scripts/previous.sh --all
 
 # The steps of `make run` and `make test`. The tools give way to cargo, which often uses only one core.
 server-beside:

@@ -63,7 +63,7 @@ checks() {
 }
 
 release_check() {
-    export NO_SKIPS=1 NATS_RING_REQUIRE_VALGRIND=1 NATS_RING_REQUIRE_PREVIOUS=1
+    export NO_SKIPS=1 NATS_RING_REQUIRE_VALGRIND=1
 
     local tool
     for tool in valgrind bwrap systemd-analyze; do
@@ -73,7 +73,7 @@ release_check() {
         fi
     done
 
-    beside "build-release" "previous-all light features" &&
+    beside "build-release" "light features" &&
         steps bench-check bench-short test-dist &&
         beside "test-release faults" "test-install" "sim-long" &&
         steps busy large test-kubernetes

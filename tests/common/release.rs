@@ -1,11 +1,24 @@
-//! The programs of earlier releases, which `scripts/previous.sh` builds.
+//! The program of the previous release, which `scripts/previous.sh` builds.
 //!
-//! A test that needs the program of release 0.X belongs in a module named `from_0_X`. The test runner selects tests by
-//! that name.
+//! `make test` does not build it, so `tests/runner/tiers.rs` must leave each test that starts it to `make checks`.
 
 use std::path::{Path, PathBuf};
 
-/// A release in `tests/previous-version`.
+const COMMIT: &str = include_str!("../previous-version");
+
+/// Skips the test if the program has not been built.
+pub fn previous_program() -> PathBuf {
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
+    let program = target.join(format!("previous/nats-ring-{}", &COMMIT[..7]));
+
+    if !program.is_file() {
+        super::skip::skip("the previous release of nats-ring");
+    }
+
+    program
+}
+
+/// A release before the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
     V0_1,

@@ -156,7 +156,7 @@ mod upgrade {
     use super::*;
     use crate::common::cli::PROGRAM;
     use crate::common::eventually::eventually;
-    use crate::common::release::Release;
+    use crate::common::release::previous_program;
 
     /// Increments one key, and checks that each response has the next count.
     async fn count_until(stop: &AtomicBool, answered: &AtomicU64, client: &async_nats::Client, number: usize) {
@@ -172,38 +172,10 @@ mod upgrade {
         }
     }
 
-    mod from_0_4 {
-        /// The ring changes between relay subjects and bundles when its last old node leaves, and when one returns.
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
-            super::replace_a_node_and_roll_back(super::Release::V0_4).await;
-        }
-    }
-
-    mod from_0_5 {
-        /// Bundles pass between the versions.
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
-            super::replace_a_node_and_roll_back(super::Release::V0_5).await;
-        }
-    }
-
-    mod from_0_6 {
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
-            super::replace_a_node_and_roll_back(super::Release::V0_6).await;
-        }
-    }
-
-    mod from_0_7 {
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
-            super::replace_a_node_and_roll_back(super::Release::V0_7).await;
-        }
-    }
-
-    async fn replace_a_node_and_roll_back(release: Release) {
-        let previous = release.program();
+    /// Bundles pass between the versions.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
+        let previous = previous_program();
         let mut cluster = NatsCluster::start();
         cluster.connect().await;
 

@@ -85,15 +85,14 @@ fn each_test_is_in_a_tier_that_builds_its_program() {
         ("processes::workers::any_stream::a_test::oldest", Tier::Checks),
         ("faults::crash::a_test", Tier::Checks),
         ("faults::slow_links::a_test", Tier::ReleaseCheck),
-        ("faults::rolling_upgrade::from_0_7::a_test", Tier::Checks),
-        ("faults::rolling_upgrade::from_0_6::a_test", Tier::ReleaseCheck),
-        ("processes::stateful_members::from_0_3::a_test", Tier::ReleaseCheck),
+        ("faults::rolling_upgrade::a_test", Tier::Checks),
+        ("processes::workers::upgrade::a_test", Tier::Checks),
     ] {
         assert_eq!(Tier::of(name), tier, "{name}");
         assert!(tiers::is_built_by_its_tier(name), "{name}");
     }
 
-    assert!(!tiers::is_built_by_its_tier("released::from_0_3::a_test"));
+    assert!(!tiers::is_built_by_its_tier("released::a_test::oldest"));
 }
 
 #[test]

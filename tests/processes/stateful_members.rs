@@ -10,7 +10,7 @@ use crate::common::cli::PROGRAM;
 use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
-use crate::common::release::Release;
+use crate::common::release::previous_program;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const RING_DISAGREES: i32 = 7;
@@ -51,12 +51,12 @@ async fn a_cache_node_is_rejected_with_the_cause() {
     assert_cache_is_rejected(Path::new(PROGRAM), "created with service kind = state").await;
 }
 
-mod from_0_3 {
+mod upgrade {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_is_rejected() {
-        assert_cache_is_rejected(&Release::V0_3.program(), "xxh3+state").await;
+    async fn a_cache_node_of_the_previous_release_is_rejected_with_the_cause() {
+        assert_cache_is_rejected(&previous_program(), "created with service kind = state").await;
     }
 }
 

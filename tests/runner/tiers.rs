@@ -37,6 +37,10 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::sends::the_guides_",
     "processes::workers::stateful::wallet::",
     "processes::workers::streams::status::a_lag_that_may_",
+    // These need the program of the previous release.
+    "processes::plain_replies::upgrade::",
+    "processes::stateful_members::upgrade::",
+    "processes::workers::upgrade::",
     // These need an optimised library or jemalloc.
     "memory::backing_writes::acknowledged_writes_reach_",
     "memory::busy_handoffs::",
@@ -136,11 +140,6 @@ const RELEASE_CHECK: &[&str] = &[
 /// Ends the name of a test that repeats another on the oldest supported server, which `make test` does not install.
 const OLDEST_SERVER: &str = "::oldest";
 
-/// The programs with tests that start an earlier release. Each such test is in a module like `from_0_3`.
-const UPGRADE_PROGRAMS: &[&str] = &["faults", "processes"];
-const ANY_RELEASE: &str = "::from_0_";
-const PREVIOUS_RELEASE: &str = "::from_0_7::";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tier {
     Test,
@@ -151,11 +150,7 @@ pub enum Tier {
 impl Tier {
     /// The tier of a test, given its full name.
     pub fn of(name: &str) -> Self {
-        if name.contains(PREVIOUS_RELEASE) {
-            return Self::Checks;
-        }
-
-        if name.contains(ANY_RELEASE) || RELEASE_CHECK.iter().any(|prefix| name.starts_with(prefix)) {
+        if RELEASE_CHECK.iter().any(|prefix| name.starts_with(prefix)) {
             return Self::ReleaseCheck;
         }
 
@@ -168,10 +163,8 @@ impl Tier {
 
         match self {
             Self::Test => !CHECKS_PROGRAMS.contains(&program) && program != SIMULATION,
-            Self::Checks => {
-                CHECKS_PROGRAMS.contains(&program) || UPGRADE_PROGRAMS.contains(&program) || is_listed_in(CHECKS)
-            }
-            Self::ReleaseCheck => UPGRADE_PROGRAMS.contains(&program) || is_listed_in(RELEASE_CHECK),
+            Self::Checks => CHECKS_PROGRAMS.contains(&program) || is_listed_in(CHECKS),
+            Self::ReleaseCheck => is_listed_in(RELEASE_CHECK),
         }
     }
 

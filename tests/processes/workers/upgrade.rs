@@ -1,5 +1,8 @@
 //! Sidecars keep their state and their progress in a stream across an upgrade and a rollback.
 
+mod blocked;
+mod stateful;
+
 use std::cell::Cell;
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +14,7 @@ use super::fixture::{LIMIT, WorkerRing, add, drain, settled, until};
 use crate::common::cli::PROGRAM;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
-use crate::common::release::Release;
+use crate::common::release::previous_program;
 
 const KEYS: usize = 10;
 const MESSAGES: usize = 600;
@@ -19,70 +22,6 @@ const MESSAGES: usize = 600;
 const NODES: [&str; 2] = ["w1", "w2"];
 /// A round has one message for each key. After each replaced node, the ring handles this many.
 const ROUNDS_PER_STEP: u64 = 10;
-
-/// Runs the listed functions of the enclosing module against one release.
-macro_rules! tests_from {
-    ($module:ident, $release:ident, [$($scenario:ident),* $(,)?]) => {
-        mod $module {
-            $(
-                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                async fn $scenario() {
-                    super::$scenario(super::Release::$release).await;
-                }
-            )*
-        }
-    };
-}
-
-// Declared after the macro, which they use.
-mod blocked;
-mod stateful;
-
-tests_from!(
-    from_0_3,
-    V0_3,
-    [either_version_resumes_the_others_progress_in_a_prepared_stream, calls_and_state_pass_between_the_versions]
-);
-tests_from!(
-    from_0_4,
-    V0_4,
-    [
-        either_version_resumes_the_others_progress_in_a_prepared_stream,
-        calls_and_state_pass_between_the_versions,
-        either_version_resumes_the_progress_of_the_others_relay,
-        a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order,
-    ]
-);
-tests_from!(
-    from_0_5,
-    V0_5,
-    [
-        either_version_resumes_the_others_progress_in_a_prepared_stream,
-        calls_and_state_pass_between_the_versions,
-        either_version_resumes_the_progress_of_the_others_relay,
-        a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order,
-    ]
-);
-tests_from!(
-    from_0_6,
-    V0_6,
-    [
-        either_version_resumes_the_others_progress_in_a_prepared_stream,
-        calls_and_state_pass_between_the_versions,
-        either_version_resumes_the_progress_of_the_others_relay,
-        a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order,
-    ]
-);
-tests_from!(
-    from_0_7,
-    V0_7,
-    [
-        either_version_resumes_the_others_progress_in_a_prepared_stream,
-        calls_and_state_pass_between_the_versions,
-        either_version_resumes_the_progress_of_the_others_relay,
-        a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order,
-    ]
-);
 
 /// Drains a node, starts `command` in its place, and waits until both nodes serve.
 async fn replace(nodes: &mut [NodeProcess; 2], index: usize, command: Command) {
@@ -109,10 +48,11 @@ fn assert_once_in_order(worker: &FakeWorker, rounds: u64) {
     }
 }
 
-async fn either_version_resumes_the_progress_of_the_others_relay(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_resumes_the_progress_of_the_others_relay() {
     const ROUNDS: u64 = (MESSAGES / KEYS) as u64;
 
-    let old = release.program();
+    let old = previous_program();
     let server = NatsServer::start();
     let billing = WorkerRing::new(server.url()).await;
     billing.add_stream("ORDERS", json!({})).await;
@@ -134,11 +74,12 @@ async fn either_version_resumes_the_progress_of_the_others_relay(release: Releas
     assert_once_in_order(&worker, ROUNDS);
 }
 
-async fn a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order() {
     /// The publisher stays this many rounds ahead, so that each move meets unfinished messages.
     const BACKLOG: u64 = 5;
 
-    let old = release.program();
+    let old = previous_program();
     let server = NatsServer::start();
     let billing = WorkerRing::new(server.url()).await;
     billing.add_stream("ORDERS", json!({})).await;
@@ -182,8 +123,9 @@ async fn a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_
     assert_once_in_order(&worker, rounds.get());
 }
 
-async fn either_version_resumes_the_others_progress_in_a_prepared_stream(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_resumes_the_others_progress_in_a_prepared_stream() {
+    let old = previous_program();
     let server = NatsServer::start();
     let billing = WorkerRing::new(server.url()).await;
     billing.add_orders(2, json!({})).await;
@@ -205,7 +147,8 @@ async fn either_version_resumes_the_others_progress_in_a_prepared_stream(release
     assert_eq!(handled, Vec::from_iter(1..=MESSAGES as u64));
 }
 
-async fn calls_and_state_pass_between_the_versions(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_and_state_pass_between_the_versions() {
     let server = NatsServer::start();
     let billing = WorkerRing::new(server.url()).await;
     let workers = [FakeWorker::start().await, FakeWorker::start().await];
@@ -214,7 +157,7 @@ async fn calls_and_state_pass_between_the_versions(release: Release) {
         NodeProcess::spawn_command(name, billing.command_of(program, &arguments))
     };
 
-    let old = start("old", &release.program(), &workers[0]);
+    let old = start("old", &previous_program(), &workers[0]);
     settled(&[&old]).await;
     let new = start("new", Path::new(PROGRAM), &workers[1]);
     new.wait_ready(LIMIT).await;

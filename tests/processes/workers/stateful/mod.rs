@@ -19,7 +19,6 @@ mod job_interruptions;
 mod job_responses;
 mod jobs;
 mod message_lists;
-mod older_members;
 mod operators;
 mod recipes;
 mod recovery;

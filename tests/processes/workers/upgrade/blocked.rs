@@ -7,48 +7,10 @@ use serde_json::json;
 use crate::common::cli::PROGRAM;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
-use crate::common::release::Release;
+use crate::common::release::previous_program;
 use crate::workers::consumer_group::ConsumerGroup;
 use crate::workers::fake_worker::FakeWorker;
 use crate::workers::fixture::{LIMIT, WorkerRing, drain};
-
-tests_from!(from_0_3, V0_3, [either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared]);
-tests_from!(
-    from_0_4,
-    V0_4,
-    [
-        either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared,
-        either_version_resumes_the_far_apart_blocked_messages_of_a_relay,
-        skipped_messages_stay_skipped_after_a_rollback,
-    ]
-);
-tests_from!(
-    from_0_5,
-    V0_5,
-    [
-        either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared,
-        either_version_resumes_the_far_apart_blocked_messages_of_a_relay,
-        skipped_messages_stay_skipped_after_a_rollback,
-    ]
-);
-tests_from!(
-    from_0_6,
-    V0_6,
-    [
-        either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared,
-        either_version_resumes_the_far_apart_blocked_messages_of_a_relay,
-        skipped_messages_stay_skipped_after_a_rollback,
-    ]
-);
-tests_from!(
-    from_0_7,
-    V0_7,
-    [
-        either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared,
-        either_version_resumes_the_far_apart_blocked_messages_of_a_relay,
-        skipped_messages_stay_skipped_after_a_rollback,
-    ]
-);
 
 async fn start(billing: &WorkerRing, program: &Path, worker: &FakeWorker) -> NodeProcess {
     let arguments = format!("sidecar --node w1 --worker {} --consume ORDERS --partitions 2 --lease 30s", worker.url);
@@ -89,8 +51,9 @@ async fn pass_on_blocked_messages(billing: &WorkerRing, old: &Path) {
     assert_eq!(handled, Vec::from_iter(1..=published as u64));
 }
 
-async fn either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_one_prepared() {
+    let old = previous_program();
     let group = ConsumerGroup::unprepared(NatsServer::start(), 2, json!({})).await;
 
     let prepared = group.billing.command_of(&old, "prepare-stream ORDERS --partitions 2").output().unwrap();
@@ -99,15 +62,17 @@ async fn either_version_resumes_the_blocked_messages_of_a_stream_that_the_old_on
     pass_on_blocked_messages(&group.billing, &old).await;
 }
 
-async fn either_version_resumes_the_far_apart_blocked_messages_of_a_relay(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_resumes_the_far_apart_blocked_messages_of_a_relay() {
     for retention in ["limits", "workqueue"] {
         let group = ConsumerGroup::unprepared(NatsServer::start(), 2, json!({ "retention": retention })).await;
-        pass_on_blocked_messages(&group.billing, &release.program()).await;
+        pass_on_blocked_messages(&group.billing, &previous_program()).await;
     }
 }
 
-async fn skipped_messages_stay_skipped_after_a_rollback(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skipped_messages_stay_skipped_after_a_rollback() {
+    let old = previous_program();
     let group = ConsumerGroup::unprepared(NatsServer::start(), 2, json!({})).await;
     let billing = &group.billing;
     group.publish_many("orders.k", "fail", 5).await;

@@ -22,7 +22,7 @@ use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
-use crate::common::release::Release;
+use crate::common::release::previous_program;
 use crate::workers::fixture::{LIMIT, WorkerRing, drain, get, settled, until};
 
 mod jobs;
@@ -31,58 +31,6 @@ mod sends;
 const CONSUME: &str = "--consume ORDERS --message-key token:2";
 /// Long enough that each move meets running turns.
 const TURN_TIME: Duration = Duration::from_millis(10);
-
-tests_from!(
-    from_0_4,
-    V0_4,
-    [
-        this_version_recovers_from_the_releases_snapshots_and_log,
-        the_release_recovers_from_this_versions_snapshots_and_log,
-        this_version_imports_the_releases_export,
-        the_release_imports_this_versions_export,
-        a_rolling_upgrade_and_rollback_keeps_exact_totals,
-    ]
-);
-tests_from!(
-    from_0_5,
-    V0_5,
-    [
-        sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded,
-        a_watch_names_the_cause_until_its_owner_is_upgraded,
-        the_release_runs_a_ring_that_this_version_has_restored,
-        this_version_recovers_from_the_releases_snapshots_and_log,
-        the_release_recovers_from_this_versions_snapshots_and_log,
-        this_version_imports_the_releases_export,
-        the_release_imports_this_versions_export,
-        a_rolling_upgrade_and_rollback_keeps_exact_totals,
-    ]
-);
-tests_from!(
-    from_0_6,
-    V0_6,
-    [
-        jobs_are_rejected_until_the_last_node_is_upgraded_and_then_prevent_a_rollback,
-        the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run,
-        this_version_recovers_from_the_releases_snapshots_and_log,
-        the_release_recovers_from_this_versions_snapshots_and_log,
-        this_version_imports_the_releases_export,
-        the_release_imports_this_versions_export,
-        a_rolling_upgrade_and_rollback_keeps_exact_totals,
-    ]
-);
-tests_from!(
-    from_0_7,
-    V0_7,
-    [
-        the_durability_line_mentions_an_older_release_until_the_last_node_is_upgraded,
-        the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run,
-        this_version_recovers_from_the_releases_snapshots_and_log,
-        the_release_recovers_from_this_versions_snapshots_and_log,
-        this_version_imports_the_releases_export,
-        the_release_imports_this_versions_export,
-        a_rolling_upgrade_and_rollback_keeps_exact_totals,
-    ]
-);
 
 /// Returns a worker's response to a request, or `None` for a failure.
 type Handler = fn(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value>;
@@ -281,12 +229,14 @@ async fn wait_for_totals(node: &NodeProcess, rounds: u64) {
     }
 }
 
-async fn this_version_recovers_from_the_releases_snapshots_and_log(release: Release) {
-    recover(&release.program(), Path::new(PROGRAM)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn this_version_recovers_from_the_releases_snapshots_and_log() {
+    recover(&previous_program(), Path::new(PROGRAM)).await;
 }
 
-async fn the_release_recovers_from_this_versions_snapshots_and_log(release: Release) {
-    recover(Path::new(PROGRAM), &release.program()).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_recovers_from_this_versions_snapshots_and_log() {
+    recover(Path::new(PROGRAM), &previous_program()).await;
 }
 
 /// Kills a node of the program `writer`, and starts the program `reader` on its data directory.
@@ -337,22 +287,24 @@ fn count_snapshots(data_dir: &str) -> usize {
     files.filter(|file| file.as_ref().unwrap().file_name().to_string_lossy().ends_with(".base")).count()
 }
 
-async fn this_version_imports_the_releases_export(release: Release) {
-    migrate(&release.program(), "", Path::new(PROGRAM), Path::new(PROGRAM)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn this_version_imports_the_releases_export() {
+    migrate(&previous_program(), Path::new(PROGRAM), Path::new(PROGRAM)).await;
 }
 
-async fn the_release_imports_this_versions_export(release: Release) {
-    let export_flags = if release < Release::V0_6 { "--without-ids" } else { "" };
-    migrate(Path::new(PROGRAM), export_flags, &release.program(), &release.program()).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_imports_this_versions_export() {
+    migrate(Path::new(PROGRAM), &previous_program(), &previous_program()).await;
 }
 
-async fn the_release_runs_a_ring_that_this_version_has_restored(release: Release) {
-    migrate(Path::new(PROGRAM), "", Path::new(PROGRAM), &release.program()).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_runs_a_ring_that_this_version_has_restored() {
+    migrate(Path::new(PROGRAM), Path::new(PROGRAM), &previous_program()).await;
 }
 
 /// Moves a consuming ring of the program `source` to a ring of the program `target` with other partitions, which the
 /// program `consumer` then continues.
-async fn migrate(source: &Path, export_flags: &str, target: &Path, consumer: &Path) {
+async fn migrate(source: &Path, target: &Path, consumer: &Path) {
     let fixture = StatefulFixture::new().await;
     let file = fixture.path("state.jsonl");
 
@@ -361,7 +313,7 @@ async fn migrate(source: &Path, export_flags: &str, target: &Path, consumer: &Pa
     fixture.billing.publish_numbers(KEYS, 0..3).await;
     wait_for_totals(&node, 3).await;
 
-    fixture.run(source, &format!("export {file} {export_flags}")).await;
+    fixture.run(source, &format!("export {file}")).await;
     node.kill9();
 
     let flags = format!("--platform target --partitions 3 --lease 30s --data-dir {}", fixture.path("target"));
@@ -379,8 +331,9 @@ async fn migrate(source: &Path, export_flags: &str, target: &Path, consumer: &Pa
 }
 
 /// The nodes have no data directories, so all data passes between the versions by replication.
-async fn a_rolling_upgrade_and_rollback_keeps_exact_totals(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_and_rollback_keeps_exact_totals() {
+    let old = previous_program();
     let fixture = StatefulFixture::new().await;
     let flags = format!("{CONSUME} --partitions 4 --lease 30s");
 
@@ -431,10 +384,11 @@ async fn a_rolling_upgrade_and_rollback_keeps_exact_totals(release: Release) {
 }
 
 /// The release's command line cannot get this error, because none of its commands calls a handler that writes.
-async fn the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_have_run() {
     const FLAGS: &str = "--partitions 1 --lease 30s";
 
-    let program = release.program();
+    let program = previous_program();
     let fixture = StatefulFixture::new().await;
     let owner = fixture.start(Path::new(PROGRAM), &format!("{FLAGS} --call-timeout 1s")).await;
 
@@ -454,7 +408,8 @@ async fn the_releases_sidecar_reports_that_a_new_owners_timed_out_handler_may_ha
     assert!(!error.contains("safe to retry"), "{error}");
 }
 
-async fn the_durability_line_mentions_an_older_release_until_the_last_node_is_upgraded(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_at_quorum_with_data_directories_keeps_each_call() {
     const NAMES: [&str; 3] = ["w1", "w2", "w3"];
 
     let fixture = StatefulFixture::new().await;
@@ -463,136 +418,34 @@ async fn the_durability_line_mentions_an_older_release_until_the_last_node_is_up
         NodeProcess::spawn_command(name, fixture.command(program, name, &flags))
     };
 
-    let mut nodes = NAMES.map(|name| spawn(&release.program(), name));
+    let mut nodes = NAMES.map(|name| spawn(&previous_program(), name));
     settled(&nodes.each_ref()).await;
+    assert_eq!(fixture.add("a", "before").await, 1);
 
     for (index, name) in NAMES.into_iter().enumerate() {
-        let line = fixture.billing.wait_for_line("status", "older release").await;
-        assert!(line.trim_start().starts_with("durability"), "{line}");
-
         drain(&nodes[index]).await;
         nodes[index] = spawn(Path::new(PROGRAM), name);
         settled(&nodes.each_ref()).await;
 
-        assert_eq!(fixture.add("a", name).await, index as u64 + 1);
+        assert_eq!(fixture.add("a", name).await, index as u64 + 2);
     }
-
-    eventually(LIMIT, "the durability line mentions no older release", || async {
-        let line = fixture.billing.wait_for_line("status", "durability").await;
-        if line.contains("older release") { Err(line) } else { Ok(()) }
-    })
-    .await;
 }
 
-async fn a_watch_names_the_cause_until_its_owner_is_upgraded(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_continues_when_its_owner_is_upgraded() {
     const FLAGS: &str = "--partitions 1 --lease 30s";
 
     let fixture = StatefulFixture::new().await;
-    let old = fixture.start(&release.program(), FLAGS).await;
+    let old = fixture.start(&previous_program(), FLAGS).await;
     fixture.add("a", "first").await;
 
     let new = NodeProcess::spawn_command("w2", fixture.command(Path::new(PROGRAM), "w2", FLAGS));
     new.wait_ready(LIMIT).await;
 
     let mut events = EventStream::open(&new.url("/v1/watch/peek?key=a").await, &[]).await;
-    events.assert_receives("upgrade all nodes").await;
-
-    drain(&old).await;
     events.assert_receives("data: 1\n").await;
-}
 
-async fn sends_and_named_timers_are_rejected_until_the_last_node_is_upgraded(release: Release) {
-    const FLAGS: &str = "--partitions 4 --lease 30s";
-
-    let fixture = StatefulFixture::new().await;
-    let old = fixture.start(&release.program(), FLAGS).await;
-    let new = NodeProcess::spawn_command("w2", fixture.command(Path::new(PROGRAM), "w2", FLAGS));
-    settled(&[&old, &new]).await;
-
-    let url = new.url("/v1/call/respond").await;
-    let respond = async |key: &str, response: &Value| {
-        Http::new().post(&url, &json!({ "key": key, "response": response })).await.unwrap()
-    };
-
-    let with_send = json!({ "state": 100, "send": [{ "key": "target", "operation": "add" }] });
-    let with_timer = json!({ "state": 100, "timers": { "remind": 60 } });
-    let mut causes = std::collections::BTreeSet::new();
-
-    for key in (0..12).map(|number| format!("k{number}")) {
-        for response in [&with_send, &with_timer] {
-            let error = respond(&key, response).await.text();
-            let known = ["unknown field", "0.6 or later on all nodes; upgrade w1"];
-
-            causes.insert(known.into_iter().find(|cause| error.contains(cause)).unwrap_or_else(|| panic!("{error}")));
-        }
-
-        // Cancelling timers writes nothing that the release cannot replicate.
-        respond(&key, &json!({ "clear": ["timers", "timer:remind"] })).await;
-        assert_eq!(fixture.add(&key, "first").await, 1);
-    }
-
-    assert_eq!(causes.len(), 2);
     drain(&old).await;
-
-    eventually(LIMIT, "the turn can send", || async {
-        let answer = respond("k0", &with_send).await;
-        (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
-    })
-    .await;
-    wait_for_state(&new, "target", json!(1)).await;
-
-    let arguments = format!("export {}", fixture.path("state.jsonl"));
-    let export = NodeProcess::spawn_command("export", fixture.billing.command_of(&release.program(), &arguments));
-    export.wait_log("export it with 0.6 or later", LIMIT).await;
-
-    let _rolled_back = NodeProcess::spawn_command("w1", fixture.command(&release.program(), "w1", FLAGS));
-    new.wait_log("w1 runs a release before 0.6", LIMIT).await;
-    assert!(fixture.billing.run("drain w2", 11).await.contains("their data could be lost"));
-    assert!(fixture.billing.run(&arguments, 0).await.contains("exported 13 records"));
-}
-
-async fn jobs_are_rejected_until_the_last_node_is_upgraded_and_then_prevent_a_rollback(release: Release) {
-    const FLAGS: &str = "--partitions 2 --lease 30s";
-
-    let with_jobs: Handler = |path, turn, accepts_pending| match path {
-        "/health" => Some(json!({ "operations": ["add", "respond"], "jobs": { "work": 0 } })),
-        _ => respond(path, turn, accepts_pending),
-    };
-
-    let fixture = StatefulFixture::with_handler(with_jobs).await;
-    let old = fixture.start(&release.program(), FLAGS).await;
-    let new = NodeProcess::spawn_command("w2", fixture.command(Path::new(PROGRAM), "w2", FLAGS));
-    settled(&[&old, &new]).await;
-
-    let url = new.url("/v1/call/respond").await;
-    let start_job = async |key: &str| {
-        let response = json!({ "state": 100, "jobs": { "job": { "operation": "work" } } });
-        Http::new().post(&url, &json!({ "key": key, "response": response })).await.unwrap()
-    };
-
-    let mut causes = std::collections::BTreeSet::new();
-    for key in (0..12).map(|number| format!("k{number}")) {
-        let error = start_job(&key).await.text();
-        let known = ["unknown field", "0.7 or later on all nodes; upgrade w1"];
-
-        causes.insert(known.into_iter().find(|cause| error.contains(cause)).unwrap_or_else(|| panic!("{error}")));
-        assert_eq!(fixture.add(&key, "first").await, 1);
-    }
-
-    assert_eq!(causes.len(), 2);
-    drain(&old).await;
-
-    eventually(LIMIT, "the turn can start a job", || async {
-        let answer = start_job("k0").await;
-        (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
-    })
-    .await;
-
-    let arguments = format!("export {}", fixture.path("state.jsonl"));
-    let export = NodeProcess::spawn_command("export", fixture.billing.command_of(&release.program(), &arguments));
-    export.wait_log("export it with 0.7 or later", LIMIT).await;
-
-    let _rolled_back = NodeProcess::spawn_command("w1", fixture.command(&release.program(), "w1", FLAGS));
-    new.wait_log("w1 runs a release before 0.7", LIMIT).await;
-    assert!(fixture.billing.run("drain w2", 11).await.contains("their data could be lost"));
+    fixture.add("a", "second").await;
+    events.assert_receives("data: 2\n").await;
 }

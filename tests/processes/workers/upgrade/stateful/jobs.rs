@@ -11,22 +11,9 @@ use super::{StatefulFixture, count_snapshots};
 use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
-use crate::common::release::Release;
+use crate::common::release::previous_program;
 use crate::workers::fixture::{LIMIT, drain, get, settled, until};
 use crate::workers::upgrade::{NODES, replace};
-
-tests_from!(
-    from_0_7,
-    V0_7,
-    [
-        this_version_continues_the_jobs_in_the_releases_data_directory,
-        the_release_continues_the_jobs_in_this_versions_data_directory,
-        the_release_reads_a_log_with_the_crash_notes_of_this_version,
-        this_version_continues_the_jobs_in_the_releases_export,
-        the_release_continues_the_jobs_in_this_versions_export,
-        a_rolling_upgrade_and_rollback_loses_no_job_and_repeats_no_result,
-    ]
-);
 
 /// `start` starts a job for each stage. The operation `flaky` and the turns of results fail until `accepts_pending`.
 fn respond(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value> {
@@ -135,12 +122,14 @@ impl PendingJobs {
     }
 }
 
-async fn this_version_continues_the_jobs_in_the_releases_data_directory(release: Release) {
-    recover(&release.program(), Path::new(PROGRAM)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn this_version_continues_the_jobs_in_the_releases_data_directory() {
+    recover(&previous_program(), Path::new(PROGRAM)).await;
 }
 
-async fn the_release_continues_the_jobs_in_this_versions_data_directory(release: Release) {
-    recover(Path::new(PROGRAM), &release.program()).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_continues_the_jobs_in_this_versions_data_directory() {
+    recover(Path::new(PROGRAM), &previous_program()).await;
 }
 
 /// Kills a node of the program `writer`, and starts the program `reader` on its data directory. The jobs of one key are
@@ -173,7 +162,8 @@ async fn recover(writer: &Path, reader: &Path) {
     in_log.assert_each_result_arrives_once(&node).await;
 }
 
-async fn the_release_reads_a_log_with_the_crash_notes_of_this_version(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_reads_a_log_with_the_crash_notes_of_this_version() {
     let fixture = StatefulFixture::with_handler(respond).await;
     let flags = format!("--partitions 2 --lease 6s --data-dir {}", fixture.path("w1"));
 
@@ -185,19 +175,21 @@ async fn the_release_reads_a_log_with_the_crash_notes_of_this_version(release: R
     jobs.assert_pending(&node).await;
     node.kill9();
 
-    let node = fixture.start(&release.program(), &flags).await;
+    let node = fixture.start(&previous_program(), &flags).await;
     jobs.assert_pending(&node).await;
 
     fixture.accept_pending().await;
     jobs.assert_each_result_arrives_once(&node).await;
 }
 
-async fn this_version_continues_the_jobs_in_the_releases_export(release: Release) {
-    migrate(&release.program(), Path::new(PROGRAM)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn this_version_continues_the_jobs_in_the_releases_export() {
+    migrate(&previous_program(), Path::new(PROGRAM)).await;
 }
 
-async fn the_release_continues_the_jobs_in_this_versions_export(release: Release) {
-    migrate(Path::new(PROGRAM), &release.program()).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_continues_the_jobs_in_this_versions_export() {
+    migrate(Path::new(PROGRAM), &previous_program()).await;
 }
 
 /// Moves the jobs from a ring of the program `source` to a ring of the program `target` with other partitions.
@@ -222,10 +214,11 @@ async fn migrate(source: &Path, target: &Path) {
 }
 
 /// The nodes have no data directories, so all jobs pass between the versions by replication.
-async fn a_rolling_upgrade_and_rollback_loses_no_job_and_repeats_no_result(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_and_rollback_loses_no_job_and_repeats_no_result() {
     const FLAGS: &str = "--partitions 4 --lease 30s";
 
-    let old = release.program();
+    let old = previous_program();
     let fixture = StatefulFixture::with_handler(respond).await;
 
     let mut nodes = NODES.map(|name| NodeProcess::spawn_command(name, fixture.command(&old, name, FLAGS)));

@@ -12,11 +12,11 @@ use super::{StatefulFixture, count_snapshots};
 use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
-use crate::common::release::Release;
-use crate::workers::fixture::{LIMIT, drain, get, settled, shows, until};
+use crate::common::release::previous_program;
+use crate::workers::fixture::{LIMIT, drain, get, settled, until};
 use crate::workers::upgrade::{NODES, replace, wait_for_more};
 
-/// An inbox of 0.6 takes at most 3/8 of the quota. That is only a part of a backlog, so the rest stays outgoing.
+/// A backlog takes more than half of this quota.
 const QUOTA: &str = "--state-quota 1MiB";
 const BACKLOG_SENDS: u64 = 20;
 const BACKLOG_SEND_BYTES: usize = 28 * 1024;
@@ -24,26 +24,6 @@ const BACKLOG_SEND_BYTES: usize = 28 * 1024;
 const LOAD_TIMER_SECONDS: f64 = 0.25;
 /// The load waits for older timers, because a key can have only 64.
 const LOAD_TIMERS_MAX: u64 = 5;
-
-tests_from!(
-    from_0_6,
-    V0_6,
-    [
-        each_send_and_timer_in_the_releases_data_directory_takes_effect_once,
-        each_send_and_timer_in_the_releases_export_takes_effect_once,
-        a_rolling_upgrade_and_rollback_loses_and_repeats_no_send_or_timer,
-        a_discard_at_the_releases_node_spares_the_sends_from_a_key,
-    ]
-);
-tests_from!(
-    from_0_7,
-    V0_7,
-    [
-        each_send_and_timer_in_the_releases_data_directory_takes_effect_once,
-        each_send_and_timer_in_the_releases_export_takes_effect_once,
-        a_rolling_upgrade_and_rollback_loses_and_repeats_no_send_or_timer,
-    ]
-);
 
 /// `fill` creates a backlog, whose sends and timers fail until `accepts_pending`. Those of `pay` succeed at once.
 fn respond(path: &str, turn: &Value, accepts_pending: bool) -> Option<Value> {
@@ -148,17 +128,12 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// With a node of 0.6, this congests the partition and the next one, so that their other keys cannot send. Later
-    /// releases take all sends into the target's inbox.
-    async fn create(fixture: &StatefulFixture, node: &NodeProcess, release: Release, partition: u16) -> Self {
+    /// The sender is in the partition, and the target in the next one.
+    async fn create(fixture: &StatefulFixture, node: &NodeProcess, partition: u16) -> Self {
         let backlog = Self { sender: key_in(node, partition).await, target: key_in(node, partition + 1).await };
 
         fixture.call("fill", json!({ "key": backlog.sender, "to": backlog.target }), "fill").await;
         backlog.assert_waiting(node).await;
-
-        if release == Release::V0_6 {
-            assert!(waiting_count(&report(node, &backlog.sender).await, "outgoing") > 0, "the inbox is not full");
-        }
 
         backlog
     }
@@ -191,8 +166,9 @@ impl Backlog {
 }
 
 /// One backlog is in the snapshots, and the other only in the write-ahead log.
-async fn each_send_and_timer_in_the_releases_data_directory_takes_effect_once(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_send_and_timer_in_the_releases_data_directory_takes_effect_once() {
+    let old = previous_program();
     let fixture = StatefulFixture::with_handler(respond).await;
     let data_dir = fixture.path("w1");
     let in_memory = format!("{QUOTA} --partitions 4 --lease 6s");
@@ -201,21 +177,21 @@ async fn each_send_and_timer_in_the_releases_data_directory_takes_effect_once(re
     // A node takes a snapshot at once only after a full sync, so the first backlog comes from another node.
     let first = NodeProcess::spawn_command("w0", fixture.command(&old, "w0", &in_memory));
     settled(&[&first]).await;
-    let in_snapshot = Backlog::create(&fixture, &first, release, 0).await;
+    let in_snapshot = Backlog::create(&fixture, &first, 0).await;
 
     let node = NodeProcess::spawn_command("w1", fixture.command(&old, "w1", &on_disk));
     settled(&[&first, &node]).await;
     until("all partitions have a snapshot", || count_snapshots(&data_dir) == 4).await;
     drain(&first).await;
 
-    let in_log = Backlog::create(&fixture, &node, release, 2).await;
+    let in_log = Backlog::create(&fixture, &node, 2).await;
     node.kill9();
 
     let node = fixture.start(Path::new(PROGRAM), &on_disk).await;
     in_snapshot.assert_waiting(&node).await;
     in_log.assert_waiting(&node).await;
 
-    // A full inbox no longer refuses deliveries.
+    // The target's inbox takes all sends, although their turns fail.
     wait_until_sent(&node, &in_log.sender, &["backlog-first", "backlog-second", "distant"]).await;
 
     fixture.accept_pending().await;
@@ -223,21 +199,20 @@ async fn each_send_and_timer_in_the_releases_data_directory_takes_effect_once(re
     in_log.assert_takes_effect_once(&node).await;
 }
 
-async fn each_send_and_timer_in_the_releases_export_takes_effect_once(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_send_and_timer_in_the_releases_export_takes_effect_once() {
+    let old = previous_program();
     let new = Path::new(PROGRAM);
     let fixture = StatefulFixture::with_handler(respond).await;
     let file = fixture.path("state.jsonl");
 
     let node = fixture.start(&old, &format!("{QUOTA} --partitions 2 --lease 30s")).await;
-    let backlog = Backlog::create(&fixture, &node, release, 0).await;
+    let backlog = Backlog::create(&fixture, &node, 0).await;
     fixture.run(&old, &format!("export {file}")).await;
     node.kill9();
 
     let exported = std::fs::read_to_string(&file).unwrap();
-    let outgoing = (release == Release::V0_6).then_some(r#""send":{"to":"#);
-
-    for field in [r#""send":{"from":"#, r#""timers":"#].into_iter().chain(outgoing) {
+    for field in [r#""send":{"from":"#, r#""timers":"#] {
         assert!(exported.contains(field), "the export lacks {field}");
     }
 
@@ -247,20 +222,6 @@ async fn each_send_and_timer_in_the_releases_export_takes_effect_once(release: R
 
     fixture.accept_pending().await;
     backlog.assert_takes_effect_once(&node).await;
-}
-
-async fn a_discard_at_the_releases_node_spares_the_sends_from_a_key(release: Release) {
-    let fixture = StatefulFixture::with_handler(respond).await;
-    let node = fixture.start(&release.program(), &format!("{QUOTA} --partitions 2 --lease 30s")).await;
-    let backlog = Backlog::create(&fixture, &node, release, 0).await;
-    shows(&node, &format!("/v1/state/{}", backlog.sender), "no room for more sends").await;
-
-    let refusal = fixture.billing.run(&format!("state skip {} --all-sends", backlog.sender), 13).await;
-    assert!(refusal.contains("upgrade all nodes"), "{refusal}");
-    backlog.assert_waiting(&node).await;
-
-    let discarded = fixture.billing.run(&format!("state skip {} --all-sends", backlog.target), 0).await;
-    assert!(discarded.contains("more may arrive"), "{discarded}");
 }
 
 /// Each payer sends to the next one, and sets a timer.
@@ -295,14 +256,15 @@ async fn assert_each_round_takes_effect_once(node: &NodeProcess, payers: &[Strin
 }
 
 /// The nodes have no data directories, so all data passes between the versions by replication.
-async fn a_rolling_upgrade_and_rollback_loses_and_repeats_no_send_or_timer(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_and_rollback_loses_and_repeats_no_send_or_timer() {
+    let old = previous_program();
     let fixture = StatefulFixture::with_handler(respond).await;
     let flags = format!("{QUOTA} --partitions 6 --lease 30s");
 
     let mut nodes = NODES.map(|name| NodeProcess::spawn_command(name, fixture.command(&old, name, &flags)));
     settled(&[&nodes[0], &nodes[1]]).await;
-    let backlog = Backlog::create(&fixture, &nodes[0], release, 0).await;
+    let backlog = Backlog::create(&fixture, &nodes[0], 0).await;
 
     // A node owns only three partitions, so these keys send in both directions between the nodes.
     let payers = join_all((2..6).map(|partition| key_in(&nodes[0], partition))).await;

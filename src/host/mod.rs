@@ -5,7 +5,5 @@
 pub(crate) mod certificate;
 pub(crate) mod container;
 pub(crate) mod pem;
-#[cfg(any(feature = "sqlite", feature = "postgres"))]
 pub(crate) mod redact;
-#[cfg(any(feature = "nkeys", feature = "cli"))]
 pub(crate) mod text_file;

@@ -185,13 +185,21 @@ async fn a_private_ca_is_trusted_only_when_configured() {
 }
 
 #[tokio::test]
+async fn a_host_name_does_not_make_tls_mandatory() {
+    let home = nowhere();
+    let server = server("");
+
+    accepted(home.path(), &["--nats", &format!("nats://localhost:{}", server.port())]).await;
+}
+
+#[tokio::test]
 async fn a_plaintext_server_is_rejected_when_tls_is_required() {
     let home = nowhere();
     let authority = Authority::new("ours");
     let server = server("");
     let arguments = ["--nats", &server.url(), "--nats-ca", text(&authority.file), "--wait", "1s"];
 
-    refused(home.path(), &arguments, 3, &["TLS with"]).await;
+    refused(home.path(), &arguments, 3, &["TLS with", "the server has no TLS"]).await;
     refused(home.path(), &["--nats", &format!("tls://{}", host(&server))], 3, &["TLS with"]).await;
 }
 

@@ -19,6 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for one JetStream request at startup.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+const NO_TLS: &str = "the server has no TLS";
 const NO_HANDSHAKE: &str = "the server did not complete the handshake: it has no TLS, lacks handshake_first for \
                             --nats-tls-first, or is at its max_connections";
 
@@ -56,6 +57,8 @@ pub(super) async fn connect_with_retry(
         }
 
         if !may_be_full && error.kind() == ConnectErrorKind::Tls {
+            // The client's own text suggests options of its API, which users of this crate cannot set.
+            let reason = if reason.contains("does not offer it") { NO_TLS.to_owned() } else { reason };
             return Err(ConnectError::Tls { servers, reason });
         }
 

@@ -15,12 +15,17 @@ use std::time::Duration;
 
 use async_nats::ServerAddr;
 
+use crate::host::redact;
+use crate::types::Backoff;
+
 pub use error::{ConnectError, SERVER_VERSION_MIN};
 pub(super) use resolved::ResolvedOptions;
 pub use tls::Tls;
 pub(super) use tls::{is_plain_text, tls_failure};
 pub(crate) use version::{ServerVersion, check_version, key_loss_warning, parse_version};
 
+/// Delay before the second reconnect attempt.
+const RECONNECT_DELAY_FIRST: Duration = Duration::from_millis(10);
 /// Time limit for reading credentials or certificates again before a connection attempt.
 const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -212,7 +217,7 @@ impl ConnectOptions {
 }
 
 fn parse_address(text: &str) -> Result<ServerAddr, ConnectError> {
-    let bad_url = |reason: String| ConnectError::BadUrl { url: redacted(text), reason };
+    let bad_url = |reason: String| ConnectError::BadUrl { url: redact::url(text), reason };
     let address = text.parse::<ServerAddr>().map_err(|error| bad_url(error.to_string()))?;
 
     // The client would treat such a URL as `nats://`, and so send the credentials of a `wss://` URL unencrypted.
@@ -250,14 +255,6 @@ fn without_user(address: &ServerAddr) -> Result<ServerAddr, ConnectError> {
     url.parse().map_err(|error: std::io::Error| ConnectError::BadUrl { url, reason: error.to_string() })
 }
 
-/// Removes the part of a URL that may contain a password.
-fn redacted(text: &str) -> String {
-    match text.rsplit_once('@') {
-        Some((_, host)) => format!("…@{host}"),
-        None => text.to_owned(),
-    }
-}
-
 /// No delay for the first attempt, then exponential backoff from 10 ms to `max_delay`, with jitter so that the nodes of
 /// a ring do not all reconnect at once.
 pub(super) fn reconnect_delay(attempt: usize, max_delay: Duration) -> Duration {
@@ -265,8 +262,8 @@ pub(super) fn reconnect_delay(attempt: usize, max_delay: Duration) -> Duration {
         return Duration::ZERO;
     }
 
-    let doublings = u32::try_from(attempt - 2).unwrap_or(u32::MAX).min(10);
-    let delay = Duration::from_millis(10 << doublings).min(max_delay);
+    let doublings = u32::try_from(attempt - 2).unwrap_or(u32::MAX);
+    let delay = Backoff::new(RECONNECT_DELAY_FIRST.min(max_delay), max_delay).delay_after(doublings);
     delay.mul_f64(rand::random_range(0.5..=1.0))
 }
 
@@ -292,7 +289,7 @@ mod tests {
     #[test]
     fn a_bad_url_is_named_without_its_password() {
         let error = ConnectOptions::new(["http://me:secret@host"]).addresses().unwrap_err();
-        assert!(matches!(&error, ConnectError::BadUrl { url, .. } if url == "…@host"), "{error}");
+        assert!(matches!(&error, ConnectError::BadUrl { url, .. } if url == "http://…@host"), "{error}");
         assert!(matches!(ConnectOptions::new([" , "]).addresses(), Err(ConnectError::BadUrl { .. })));
     }
 

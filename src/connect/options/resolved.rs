@@ -8,7 +8,6 @@ use async_nats::{AuthError, ServerAddr};
 use super::login::Login;
 use super::tls_context::TlsContext;
 use super::{ConnectError, ConnectOptions, Credentials, Tls, reconnect_delay};
-use crate::host::pem;
 
 /// [`ConnectOptions`] with their URLs parsed and their files checked.
 pub(in crate::connect) struct ResolvedOptions {
@@ -34,12 +33,12 @@ impl ResolvedOptions {
         let tls = Tls { required, ..options.tls.clone() };
         let tls = TlsContext::new(tls, &addresses);
 
-        let client_uses_tls_context = if tls.settings().files().next().is_some() {
-            let tls = Arc::clone(&tls);
-            let check = move || tls.settings().check_files().map(|()| client_needs_tls_context(&tls));
+        let client_uses_tls_context = if tls.settings().has_files() {
+            let settings = tls.settings().clone();
+            let check = move || settings.check_files().map(|()| can_client_use_tls_context(&settings));
             tokio::task::spawn_blocking(check).await.map_err(|error| ConnectError::Client(error.to_string()))??
         } else {
-            client_needs_tls_context(&tls)
+            true
         };
 
         tls.load().await.map_err(ConnectError::Client)?;
@@ -50,8 +49,7 @@ impl ResolvedOptions {
     /// Whether TLS is required, and the client library reads the system's certificates before each handshake. It skips
     /// them only if it has a CA file and uses its own TLS setup.
     pub(in crate::connect) fn client_reads_system_certificates(&self) -> bool {
-        let settings = self.tls.settings();
-        settings.is_required() && (self.client_uses_tls_context || settings.ca_file.is_none())
+        self.tls.settings().is_required() && self.client_uses_tls_context
     }
 
     /// Only pings can close a connection whose socket is full. With another server to go to, they must do so in time
@@ -103,16 +101,11 @@ impl ResolvedOptions {
     }
 }
 
-/// Whether the client's own TLS setup may fall short: it checks a discovered server only against its address, cannot
-/// parse a PEM file that starts with a byte order mark, and rejects the certificates that `host::certificate`
-/// describes. Blocks on the file system if the settings name a file.
-fn client_needs_tls_context(tls: &TlsContext) -> bool {
-    let settings = tls.settings();
-    let may_need = settings.is_required() || tls.dns_names().next().is_some();
-
-    // Given a configuration, the client reads the system's certificates even if it needs none, and fails if it cannot.
-    let would_fail = || settings.ca_file.is_some() && !rustls_native_certs::load_native_certs().errors.is_empty();
-    settings.files().any(|file| pem::has_bom(file)) || (may_need && !would_fail())
+/// Given a configuration, the client reads the system's certificates even if it needs none, and fails if it cannot. It
+/// must then read the files itself, and accepts only UTF-8 without a byte order mark, and none of the certificates that
+/// `host::certificate` describes. Blocks on the file system.
+fn can_client_use_tls_context(settings: &Tls) -> bool {
+    settings.ca_file.is_none() || rustls_native_certs::load_native_certs().errors.is_empty()
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use async_nats::rustls;
 
 use super::error::ConnectError;
+use crate::host::text_file;
 
 /// Marker of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
@@ -60,7 +61,12 @@ impl Tls {
     }
 
     pub(super) fn apply_to(&self, options: async_nats::ConnectOptions) -> async_nats::ConnectOptions {
-        let mut options = options.require_tls(self.is_required());
+        // Any other TLS option makes the client require TLS, unless it is told otherwise.
+        let options = if self.is_required() { options.require_tls(true) } else { options.tls_optional() };
+
+        // `TlsContext` decides which names such an address may use, as it does for raw connections. The client alone
+        // would skip the address if its own server was reached by IP address too.
+        let mut options = options.verify_discovered_servers_by_ip();
 
         if self.first {
             options = options.tls_first();
@@ -77,17 +83,15 @@ impl Tls {
         options
     }
 
-    pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        let client_files = self.client_certificate.iter().flat_map(|(certificate, key)| [certificate, key]);
-        self.ca_file.iter().chain(client_files)
+    pub(super) fn has_files(&self) -> bool {
+        self.ca_file.is_some() || self.client_certificate.is_some()
     }
 }
 
 /// Checks that a PEM file is readable and contains `marker`.
 fn check_pem_file(file: &Path, marker: &str, content_name: &'static str) -> Result<(), ConnectError> {
-    let fail = |reason: String| ConnectError::TlsFile { file: file.display().to_string(), reason };
-    let text = std::fs::read(file).map_err(|error| fail(error.to_string()))?;
-    if String::from_utf8_lossy(&text).contains(marker) {
+    let fail = |reason: String| ConnectError::TlsFile { file: text_file::name(file), reason };
+    if text_file::read(file).map_err(fail)?.contains(marker) {
         return Ok(());
     }
 

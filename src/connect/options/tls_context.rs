@@ -1,7 +1,8 @@
 //! The certificates and keys of a connection, and the check of a server's certificate against them.
 //!
 //! A cluster advertises its servers by IP address, but their certificates usually have only DNS names. A server at an
-//! address that was not configured may therefore present a certificate for any configured DNS name.
+//! address that was not configured may therefore present a certificate for any configured DNS name. The client library
+//! has a similar rule, but does not reveal the name, which raw connections need too.
 
 use std::sync::Arc;
 
@@ -54,7 +55,7 @@ impl TlsContext {
     }
 
     /// The configured hosts that are DNS names.
-    pub(super) fn dns_names(&self) -> impl Iterator<Item = &ServerName<'static>> {
+    fn dns_names(&self) -> impl Iterator<Item = &ServerName<'static>> {
         self.hosts.iter().filter(|host| matches!(host, ServerName::DnsName(_)))
     }
 

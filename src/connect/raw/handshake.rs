@@ -107,7 +107,9 @@ pub(super) async fn log_in(
     name: &str,
 ) -> Result<Dialled, String> {
     let tls = resolved.tls.settings();
-    let encrypt = server.tls_required || tls.is_required();
+
+    // A server that was discovered over TLS has a `tls://` address. Its unencrypted greeting cannot waive TLS.
+    let encrypt = server.tls_required || tls.is_required() || address.tls_required();
     if encrypt && !tls.first {
         // Nothing that arrived unencrypted may pass for part of the encrypted stream.
         buffer.clear();
@@ -199,6 +201,26 @@ pub(in crate::connect) async fn send(socket: &mut Socket, bytes: &[u8]) -> Resul
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_greeting_cannot_waive_tls_for_a_server_that_was_discovered_over_tls() {
+        const TLS_HANDSHAKE_RECORD: u8 = 0x16;
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let discovered = format!("tls://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let options = crate::connect::options::ConnectOptions::new(["nats://me:secret@localhost"]);
+        let resolved = ResolvedOptions::new(&options).await.unwrap();
+
+        let first_byte = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.write_all(b"INFO {\"tls_required\":false}\r\n").await.unwrap();
+            socket.read_u8().await.unwrap()
+        };
+
+        let (dialled, first_byte) = tokio::join!(handshake(&discovered, &resolved, "test", None), first_byte);
+        assert_eq!(first_byte, TLS_HANDSHAKE_RECORD);
+        assert!(dialled.is_err());
+    }
 
     #[test]
     fn the_connect_line_has_the_given_credentials_unchanged_and_no_others() {

@@ -5,6 +5,8 @@
 //! - `handshake`: opens one socket, including TLS and authentication.
 //! - `dial`: chooses the server.
 //! - `scout`: finds out what can be reached through a server.
+//!
+//! Addresses come only from the client library, never from a greeting, which may precede TLS.
 
 mod dial;
 mod handshake;

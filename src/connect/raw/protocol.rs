@@ -1,6 +1,7 @@
 //! Parses the NATS server protocol, and encodes publishes. Received subjects and headers are kept as raw bytes, without
 //! validation.
 
+use core::fmt::NumBuffer;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
@@ -216,8 +217,8 @@ pub(super) fn encode_request_head(
     let reply = reply.unwrap_or_default();
 
     if headers.is_empty() {
-        let mut digits = itoa::Buffer::new();
-        return Some(["PUB ", subject, space, reply, " ", digits.format(payload_bytes), "\r\n"].concat());
+        let mut digits = NumBuffer::new();
+        return Some(["PUB ", subject, space, reply, " ", payload_bytes.format_into(&mut digits), "\r\n"].concat());
     }
 
     let lines = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);

@@ -73,6 +73,33 @@ async fn a_ca_certificate_as_its_own_server_needs_its_name_its_validity_and_trus
 }
 
 #[tokio::test]
+async fn tls_files_work_with_a_byte_order_mark_as_utf_16_and_with_crlf() {
+    let encodings: [fn(&str) -> Vec<u8>; 4] = [
+        |text| format!("\u{feff}{text}").into_bytes(),
+        |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        |text| text.replace('\n', "\r\n").into_bytes(),
+    ];
+
+    let authority = Authority::new("ours");
+    let server = server(&authority.server_tls("verify: true"));
+    let client = authority.issue("node");
+
+    for encode in encodings {
+        let [ca_file, certificate, key] = [&authority.file, &client.certificate, &client.key].map(|file| {
+            let saved = file.with_added_extension("saved");
+            std::fs::write(&saved, encode(&std::fs::read_to_string(file).unwrap())).unwrap();
+            saved
+        });
+
+        let mut options = server.connect_options();
+        options.tls.ca_file = Some(ca_file);
+        options.tls.client_certificate = Some((certificate, key));
+        nats_ring::connect::Connection::open(&options).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_client_reads_the_ca_file_again_when_it_reconnects() {
     let [old, new] = ["old", "new"].map(Authority::new);
     let [old_tls, new_tls] = [&old, &new].map(|authority| tls(&authority.issue("127.0.0.1"), ""));

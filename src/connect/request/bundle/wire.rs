@@ -7,6 +7,8 @@
 //! The connection bundles unrelated requests without their callers' knowledge. A *batch* (`rpc::wire::batch`) is
 //! different: it is one request that a caller built from several.
 
+use core::fmt::NumBuffer;
+
 use bytes::{Buf, Bytes};
 
 pub(super) const FRAME_HEAD_BYTES: usize = 12;
@@ -68,8 +70,8 @@ impl ReplyTo {
             Self::Responses => return [inbox, "answers"].concat(),
         };
 
-        let mut buffer = itoa::Buffer::new();
-        let digits = buffer.format(token);
+        let mut buffer = NumBuffer::new();
+        let digits = token.format_into(&mut buffer);
         let mut subject = String::with_capacity(inbox.len() + kind.len() + digits.len());
 
         subject.push_str(inbox);

@@ -111,7 +111,7 @@ pub(super) async fn run(store: &CacheStore, node: &NodeName, bus: Arc<dyn Bus>, 
     let mut is_starting = true;
 
     loop {
-        match publisher.bus.subscribe(&interest_subject(&ring), None, SUBSCRIPTION_CAPACITY).await {
+        match publisher.bus.listen(&interest_subject(&ring), None, SUBSCRIPTION_CAPACITY).await {
             Ok(announcements) => {
                 if std::mem::take(&mut is_starting) {
                     publisher.discover_watchers().await;

@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt};
 use tokio::sync::watch;
 
 use super::renewing_source::{Interest, until_ok};
-use crate::connect::{ListenerSubscription, RawMessage, decode_text, read_headers};
+use crate::connect::{ListenerSubscription, NOP_HEADER, RawMessage, decode_text, read_headers};
 use crate::rpc::wire::{BusError, Message, Source, Subscription, UNREADABLE_HEADER, reply_subject};
 
 /// Messages that a fallback subscription still receives once the listener is back. More than are usually in flight.
@@ -120,7 +120,13 @@ impl Stream for ListenerSource {
             match self.subscription.as_mut().map(|subscription| subscription.poll_next(cx)) {
                 Some(Poll::Ready(Some(raw))) => {
                     self.is_from_fallback = false;
-                    return Poll::Ready(Some(decode(raw)));
+                    let message = decode(raw);
+
+                    if is_misdirected_response(&message) {
+                        continue;
+                    }
+
+                    return Poll::Ready(Some(message));
                 }
                 Some(Poll::Ready(None)) => self.subscription = None,
                 Some(Poll::Pending) | None => {}
@@ -143,11 +149,24 @@ fn decode(RawMessage { subject, reply, headers, payload }: RawMessage) -> Messag
 
     // A lossily decoded reply subject would reach no client, or the wrong one.
     let reply = reply.and_then(|reply| String::from_utf8(reply.into()).ok());
-    let reply = reply.filter(|reply| reply_subject::is_allowed(&subject, reply));
+    let reply = reply.filter(|reply| !has_whitespace(reply) && reply_subject::is_allowed(&subject, reply));
     let mut headers = read_headers(&headers, &mut problem);
 
     headers.extend(problem.map(|problem| (UNREADABLE_HEADER.to_owned(), problem)));
     Message { subject, reply, headers, payload }
+}
+
+/// The server passes on whitespace such as U+2003 in a subject, but the client library splits the subject there and
+/// drops its connection. A client could aim such a response at a node's inbox.
+fn has_whitespace(subject: &str) -> bool {
+    // Without an early exit, the usual case is checked many bytes at a time.
+    let is_printable_ascii = subject.bytes().fold(true, |all, byte| all & byte.is_ascii_graphic());
+    !is_printable_ascii && subject.contains(char::is_whitespace)
+}
+
+/// Whether this is a response to a client that named one of the ring's own subjects as its reply subject.
+fn is_misdirected_response(message: &Message) -> bool {
+    message.headers.iter().any(|(name, _)| name == NOP_HEADER) && reply_subject::is_internal(&message.subject)
 }
 
 #[cfg(test)]
@@ -174,6 +193,24 @@ mod tests {
         assert_eq!((header(&message, "A b"), header(&message, "Empty")), (Some("x: y"), Some(" go on")));
         assert_eq!((message.headers.len(), &message.payload[..]), (2, &b"\xff"[..]));
         assert!(received(b"ring.get", b"").headers.is_empty());
+    }
+
+    #[test]
+    fn a_reply_subject_with_whitespace_gets_no_response() {
+        for (reply, is_kept) in [("_INBOX.Zoë", true), ("_INBOX.a\u{2003}b", false), ("a\x0cb", false), ("a\rb", false)]
+        {
+            let reply = Some(Bytes::from(reply));
+            let raw = RawMessage { subject: "ring.get".into(), reply, headers: Bytes::new(), payload: Bytes::new() };
+            assert_eq!(decode(raw.clone()).reply.is_some(), is_kept, "{raw:?}");
+        }
+    }
+
+    #[test]
+    fn a_response_is_not_an_announcement_of_a_watcher() {
+        let marked = b"NATS/1.0\r\nNats-Ring-Nop: 1\r\n\r\n";
+        assert!(is_misdirected_response(&received(b"ring.watch", marked)));
+        assert!(!is_misdirected_response(&received(b"ring.watch", b"")));
+        assert!(!is_misdirected_response(&received(b"ring.get", marked)), "the ingress handles these itself");
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod intake;
 mod keys;
 mod leaf;
 mod losses;
+mod malformed;
 mod mirrors;
 mod permissions;
 mod reading;

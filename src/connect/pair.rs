@@ -69,7 +69,7 @@ impl Connections {
     /// `async_nats` drops a connection when it receives a message that it cannot parse, such as one whose subject is
     /// not UTF-8, and any client can send one. Connections from [`Self::open`] isolate other traffic from this failure.
     ///
-    /// The clients do not learn an account's `max_payload`, so it must not be lower than the server's.
+    /// A node stops with an error once either client is closed for good, for example by `drain` or `max_reconnects`.
     ///
     /// The caller must log the clients' events (server errors, dropped messages). Both clients should attempt to
     /// reconnect at least every sixth of the lease (`reconnect_delay_callback`), and `data` should have a
@@ -99,6 +99,19 @@ impl Connections {
     /// The connection that receives requests from plain NATS clients. `None` if the data connection receives them.
     pub(crate) fn listener(&self) -> Option<Listener> {
         self.listener.clone()
+    }
+
+    /// Waits until the client of either connection has stopped for good.
+    pub(crate) async fn closed(&self) {
+        tokio::select! {
+            () = self.data.closed() => {}
+            () = self.heartbeat.closed() => {}
+        }
+    }
+
+    /// The name of a connection whose client has stopped for good, if there is one.
+    pub(crate) fn closed_connection(&self) -> Option<&str> {
+        [&self.data, &self.heartbeat].into_iter().find(|connection| connection.is_closed()).map(Connection::name)
     }
 
     /// Why an inbox, or a subscription to a subject that starts with `prefix`, is currently missing on any connection.

@@ -3,6 +3,7 @@
 //! A `Connection` exists only after the server's version has been checked. Start at `Connection::open`. `startup` waits
 //! for the server. `probing` tests servers, `server_change` moves to one, and `heartbeat_watch` does so for heartbeats.
 //! `payload_query` follows the account's `max_payload`, and `recovery` acts on the server's notices.
+//! `server_pool` remembers the discovered servers.
 //! `client_thread` keeps the client library's blocking reads off the caller's runtime.
 
 mod client_thread;
@@ -11,6 +12,7 @@ mod payload_query;
 mod probing;
 mod recovery;
 mod server_change;
+mod server_pool;
 mod startup;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,6 +36,7 @@ use client_thread::ClientThread;
 use futures::FutureExt;
 pub(super) use heartbeat_watch::spawn_heartbeat_watch;
 use payload_query::PayloadQuery;
+use server_pool::retain_discovered_servers;
 use startup::{JetStreamWait, check_jetstream, connect_with_retry, is_account_info, jetstream_context};
 
 /// How long to wait for JetStream on a client supplied by the caller.
@@ -96,8 +99,9 @@ impl Connection {
     /// Returns a [`ConnectError`] whose message gives the problem and its remedy.
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let started = Instant::now();
-        let connection = Self::open_core(options).await?;
+        let (connection, resolved) = Self::connect(options).await?;
         connection.wait_for_jetstream(started).await?;
+        connection.follow_reported_payload_limit(resolved);
 
         Ok(connection)
     }
@@ -109,13 +113,15 @@ impl Connection {
         cluster_timeout: Duration,
     ) -> Result<Self, ConnectError> {
         let started = Instant::now();
-        let connection = Self::open_core(options).await?;
+        let (connection, resolved) = Self::connect(options).await?;
 
         if connection.is_clustered() {
             connection.inner.cluster_timeout.get_or_init(|| cluster_timeout);
         }
 
         connection.wait_for_jetstream(started).await?;
+        connection.follow_reported_payload_limit(resolved);
+
         Ok(connection)
     }
 
@@ -126,21 +132,36 @@ impl Connection {
     /// As [`Connection::open`].
     pub async fn open_core(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let (connection, resolved) = Self::connect(options).await?;
-        let ConnectionInner { client, payload_limit, payload_limit_outdated, .. } = &*connection.inner;
-        let query = PayloadQuery {
-            client: client.clone(),
-            resolved,
-            limit: payload_limit.clone(),
-            outdated: Arc::clone(payload_limit_outdated),
-        };
 
-        let connected = connection.connected();
+        // Without a round trip, the client may not have read the account's limit yet.
+        let query = connection.payload_query(resolved);
         let is_known = query.run_once().await.is_some();
-        connection.spawn(async move {
-            while run_catching_panic("max_payload query", query.follow(connected.clone(), is_known)).await {}
-        });
+        connection.follow_payload_limit(query, is_known);
 
         Ok(connection)
+    }
+
+    fn payload_query(&self, resolved: Arc<ResolvedOptions>) -> PayloadQuery {
+        PayloadQuery {
+            client: self.inner.client.clone(),
+            resolved,
+            limit: self.inner.payload_limit.clone(),
+            outdated: Arc::clone(&self.inner.payload_limit_outdated),
+        }
+    }
+
+    /// Starts from the limit that the client reports, which includes the account's after the first round trip.
+    fn follow_reported_payload_limit(&self, resolved: Arc<ResolvedOptions>) {
+        self.inner.payload_limit.set_announced(self.inner.client.max_payload());
+        self.follow_payload_limit(self.payload_query(resolved), true);
+    }
+
+    fn follow_payload_limit(&self, query: PayloadQuery, is_known: bool) {
+        let connected = self.connected();
+
+        self.spawn(async move {
+            while run_catching_panic("max_payload query", query.follow(connected.clone(), is_known)).await {}
+        });
     }
 
     /// Like `open`, for a connection whose messages are too small for the account's payload limit to matter.
@@ -172,7 +193,10 @@ impl Connection {
             None => connecting.await?,
         };
 
-        Ok((Self::start(client, events, Some(Arc::clone(&resolved)), Some(choice)).await?, resolved))
+        let connection = Self::start(client, events, Some(Arc::clone(&resolved)), Some(choice)).await?;
+        connection.spawn(retain_discovered_servers(connection.client().clone(), connection.connected()));
+
+        Ok((connection, resolved))
     }
 
     /// Wraps a client that the caller created and may continue to use.
@@ -248,7 +272,7 @@ impl Connection {
     }
 
     /// Largest message that the server accepts from this user, in bytes, including headers. It follows changes of the
-    /// limit. For a supplied client it is the server's limit, even if the account's is lower.
+    /// limit.
     pub fn max_payload(&self) -> usize {
         self.inner.payload_limit.bytes()
     }
@@ -332,7 +356,21 @@ impl Connection {
 
     /// Whether messages can be sent right now.
     pub fn is_connected(&self) -> bool {
-        link::is_connected(&self.inner.client)
+        link::is_connected(&self.inner.client) && !self.is_closed()
+    }
+
+    /// Whether the client's task has ended, so that it will never reconnect.
+    pub(super) fn is_closed(&self) -> bool {
+        self.inner.events.is_closed()
+    }
+
+    /// Waits until [`Self::is_closed`] holds.
+    pub(super) async fn closed(&self) {
+        self.inner.events.closed().await;
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.inner.events.connection()
     }
 
     /// Watches whether the connection is up. A change that reads `true` means that it was lost and restored.

@@ -1,11 +1,9 @@
 //! Keeps a connection's payload limit up to date.
 //!
-//! A server announces the limit of an account only after the login, in an `INFO` that the client library discards. The
-//! limit is therefore read on a short-lived raw connection with the same credentials.
-//!
-//! A changed limit is not announced at all. A lower one shows when the server closes the connection at the first
-//! message above it, so the query is repeated after every reconnect. It is then repeated at growing intervals until the
-//! limit is back at its earlier value.
+//! The client library learns the limit when it connects, but a server does not announce a change. A lower limit shows
+//! when the server closes the connection at the first message above it. The limit is therefore read after every
+//! reconnect, on a short-lived raw connection with the same credentials. That query is repeated at growing intervals
+//! until the limit is back at its earlier value.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +30,7 @@ pub(super) struct PayloadQuery {
 
 impl PayloadQuery {
     /// Updates the limit. Returns `None` on failure, and otherwise whether the client library still applies an
-    /// outdated, lower limit of its server.
+    /// outdated, lower limit.
     pub(super) async fn run_once(&self) -> Option<bool> {
         let options = &self.resolved.options;
         let name = format!("{} limits", options.name);
@@ -45,7 +43,7 @@ impl PayloadQuery {
         Some(dialled.server_id == server.server_id && dialled.max_payload > server.max_payload)
     }
 
-    /// Repeats the query whenever the limit may have changed. `is_known` says whether the first query succeeded.
+    /// Repeats the query whenever the limit may have changed. `is_known` is false if no limit has been recorded.
     pub(super) async fn follow(&self, mut connected: watch::Receiver<bool>, mut is_known: bool) {
         let mut current = self.limit.bytes();
         let mut interval = Backoff::new(REPEAT_MIN, REPEAT_MAX);
@@ -72,7 +70,7 @@ impl PayloadQuery {
             is_known = is_client_outdated.is_some();
 
             if is_repeat && is_client_outdated == Some(true) {
-                // The library reads the server's limit only when it connects.
+                // The library learns the new limit when it connects.
                 let _ = tokio::time::timeout(REPEAT_MIN, self.client.force_reconnect()).await;
             }
 

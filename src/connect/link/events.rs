@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_nats::{ConnectOptions, Event};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -39,6 +39,8 @@ pub(in crate::connect) struct ConnectionEvents {
     /// Set during a deliberate server change.
     failing_over: AtomicBool,
     changed: Notify,
+    /// Set once the client's task has ended.
+    closed: SetOnce<()>,
     /// Signalled when a subscription is lost, or the server enters lame duck mode.
     notice: Notify,
     is_lame_duck: AtomicBool,
@@ -69,6 +71,7 @@ impl ConnectionEvents {
             slow_consumers: AtomicU64::new(0),
             failing_over: AtomicBool::new(false),
             changed: Notify::new(),
+            closed: SetOnce::new(),
             notice: Notify::new(),
             is_lame_duck: AtomicBool::new(false),
             lost_subscriptions: Mutex::default(),
@@ -156,6 +159,22 @@ impl ConnectionEvents {
         }
 
         self.changed.notify_one();
+    }
+
+    /// Records that the client's task has ended. The client itself still reports its last state, and after a panic it
+    /// sends no event.
+    pub(in crate::connect) fn on_closed(&self) {
+        let _ = self.closed.set(());
+        self.changed.notify_one();
+    }
+
+    pub(in crate::connect) fn is_closed(&self) -> bool {
+        self.closed.initialized()
+    }
+
+    /// Waits until the client's task has ended.
+    pub(in crate::connect) async fn closed(&self) {
+        self.closed.wait().await;
     }
 
     /// Records that subscriptions must be made again.

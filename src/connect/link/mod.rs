@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::types::{BootClock, spawn_boxed};
+use crate::types::{Backoff, BootClock, spawn_boxed};
 
 #[cfg(feature = "cli")]
 pub(crate) use denials::{DeniedSubject, watch_denials};
@@ -75,14 +75,14 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
             () = BootClock.tick(POLL_INTERVAL) => {}
         }
 
-        let connected = is_connected(&client);
+        let connected = is_connected(&client) && !events.is_closed();
         let current_connects = statistics.connects.load(Ordering::Relaxed);
 
         // Notify even if the connection dropped and recovered between two checks, because watches on the ring's bucket
         // must reread it after every reconnect.
         let changed = connected != *tx.borrow() || current_connects != connects;
 
-        if !events.is_failing_over() {
+        if !events.is_failing_over() && !events.is_closed() {
             log.update(connected, changed);
         }
 
@@ -103,24 +103,38 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
 /// client's message for every attempt.
 struct OutageLog {
     events: Arc<ConnectionEvents>,
-    /// Start of the current outage, and the elapsed time at which to log it next.
-    outage: Option<(Instant, Duration)>,
+    outage: Option<Outage>,
+}
+
+struct Outage {
+    since: Instant,
+    report_at: Instant,
+    report_interval: Backoff,
+}
+
+impl Outage {
+    fn begin() -> Self {
+        let since = Instant::now();
+        let report_interval = Backoff::new(OUTAGE_REPORT_FIRST, OUTAGE_REPORT_MAX);
+
+        Self { since, report_at: since + OUTAGE_REPORT_FIRST, report_interval }
+    }
 }
 
 impl OutageLog {
     fn update(&mut self, connected: bool, changed: bool) {
         let connection = self.events.connection();
-        match (connected, self.outage) {
+        match (connected, &mut self.outage) {
             (false, None) => {
                 tracing::warn!(connection, "connection to NATS lost; reconnecting");
-                self.outage = Some((Instant::now(), OUTAGE_REPORT_FIRST));
+                self.outage = Some(Outage::begin());
             }
-            (false, Some((since, next_report))) if since.elapsed() >= next_report => {
+            (false, Some(Outage { since, report_at, report_interval })) if Instant::now() >= *report_at => {
                 let reason = self.events.last_error().unwrap_or_default();
                 tracing::warn!(connection, away = ?since.elapsed(), reason, "no connection to NATS");
-                self.outage = Some((since, next_report + next_report.min(OUTAGE_REPORT_MAX)));
+                *report_at += report_interval.next_delay();
             }
-            (true, Some((since, _))) => {
+            (true, Some(Outage { since, .. })) => {
                 tracing::info!(connection, away = ?since.elapsed(), "connection to NATS restored");
                 self.outage = None;
                 self.events.clear_last_error();

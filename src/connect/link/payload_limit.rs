@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_nats::Client;
 
-/// The lower of the server's `max_payload`, which the client library knows, and that of the account or user, which it
-/// ignores. The server closes a connection that exceeds either. Clones share their state.
+/// The lower of the client library's `max_payload` and the last one announced after a login. The library's is too high
+/// just after a reconnect, until it has read the limit of the account or user. Clones share their state.
 #[derive(Clone)]
 pub(in crate::connect) struct PayloadLimit {
     client: Client,

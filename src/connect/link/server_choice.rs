@@ -88,6 +88,9 @@ impl ServerChoice {
         let started = Instant::now();
         let addresses = Vec::from_iter(pool.into_iter().map(|server| server.addr));
         let requested = self.history().requested.take().filter(|(_, at)| at.elapsed() < REQUEST_LIFETIME);
+
+        // The client accepts no address that has left its pool in the meantime.
+        let requested = requested.filter(|(address, _)| addresses.contains(address));
         let responding = match requested {
             Some((address, _)) => Some(address),
             None => self.first_to_respond(addresses.clone(), None, usize::MAX).await,

@@ -120,6 +120,9 @@ impl Inbox {
                 };
 
                 while run_catching_panic("response reader", replies.by_ref().for_each(&mut on_message)).await {}
+
+                // Nothing unsubscribes the inbox, so its messages end only with the client's task.
+                events.on_closed();
             }
         });
 

@@ -6,6 +6,8 @@ use tokio::sync::watch;
 
 use crate::connect::Connections;
 use crate::coord::nats::{bucket_probe, bucket_write_probe};
+use crate::node::base::LeaveSignal;
+use crate::node::driver::NodeError;
 use crate::node::membership::IncarnationView;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::UNREACHABLE_PREFIX;
@@ -52,6 +54,23 @@ impl NodeNetwork {
             is_yielding = !is_yielding;
             listener.reconnect();
         }
+    }
+
+    /// Drains the node once either NATS client has stopped, because a client never starts again. Partitions that can
+    /// no longer be handed off fail over when the lease expires.
+    pub(super) async fn leave_when_closed(self, leave: LeaveSignal) {
+        self.connections.closed().await;
+
+        let connection = self.connections.closed_connection();
+        tracing::error!(connection, "the NATS client has stopped; leaving the ring");
+        leave.request(false);
+    }
+
+    /// The error with which the node ends if a NATS client has stopped.
+    pub(super) fn closed_error(&self) -> Option<NodeError> {
+        let connection = self.connections.closed_connection()?;
+
+        Some(NodeError::GaveUp(format!("the NATS client of the connection '{connection}' has closed or panicked")))
     }
 
     pub(super) fn describe_fault(&self) -> Option<String> {

@@ -167,6 +167,7 @@ impl Ring {
         let queries = Arc::new(QueryContext::default());
         let withdrawal = Withdrawal::default();
         let identity = RingIdentity::new(shape.clone(), parts.service.builtin_hooks().exclusive_kind);
+        let leave = LeaveSignal::default();
         let identity_task =
             parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone(), view.clone()));
 
@@ -179,7 +180,7 @@ impl Ring {
             gates: gate_sender,
             commands: command_receiver,
             queries: queries.clone(),
-            leave: LeaveSignal::default(),
+            leave: leave.clone(),
             withdrawal: withdrawal.clone(),
             withdrawal_in_force: withdrawal.latest(),
             network: network.as_ref().map(NodeNetwork::subscribe),
@@ -188,6 +189,7 @@ impl Ring {
         };
 
         let started = clock.now();
+        let network_at_exit = network.clone();
         let main_task = parts.process.spawn_main(runner.run(agreed, ring_file));
         parts.process.spawn(async move {
             let joined = main_task.await;
@@ -199,7 +201,8 @@ impl Ring {
                 Err(panic) => Err(NodeError::GaveUp(format!("the node's main loop stopped: {panic}"))),
             };
 
-            ended_sender.send_replace(Some(result));
+            let closed_error = network_at_exit.and_then(|network| network.closed_error());
+            ended_sender.send_replace(Some(closed_error.map_or(result, Err)));
         });
 
         if initial_config::needs_comparison(&parts) {
@@ -227,6 +230,11 @@ impl Ring {
 
         let ring = Self { inner: Arc::new(inner) };
         let _ = ring.inner.queries.ring.set(ring.downgrade());
+
+        if let Some(network) = ring.inner.network.clone() {
+            ring.spawn_background("connection watch", network.leave_when_closed(leave));
+        }
+
         Ok(ring)
     }
 

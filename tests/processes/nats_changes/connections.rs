@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::common::identity::{Authority, Identity, Operator};
+use crate::common::nats_server::NatsCluster;
 use crate::common::ports::free_ports;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,8 +127,18 @@ async fn wait_for_all_connections(monitors: &[u16]) {
 /// The servers advertise IP addresses, which their certificate does not have.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_leaves_a_lame_duck_server_for_one_that_it_discovered_under_the_same_tls_name() {
+    assert_leaves_lame_duck_server_over_tls("localhost").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_leaves_a_lame_duck_server_for_a_discovered_one_whose_certificate_has_its_ip_address() {
+    assert_leaves_lame_duck_server_over_tls("127.0.0.1").await;
+}
+
+/// `host` is in the servers' certificate, and in the node's only URL.
+async fn assert_leaves_lame_duck_server_over_tls(host: &str) {
     let authority = Authority::new("ours");
-    let Identity { certificate, key } = authority.issue("localhost");
+    let Identity { certificate, key } = authority.issue(host);
     let routes = free_ports(3);
     let monitors = free_ports(3);
     let urls: Vec<_> = routes.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect();
@@ -145,13 +156,39 @@ async fn a_node_leaves_a_lame_duck_server_for_one_that_it_discovered_under_the_s
         if varz["connect_urls"].as_array().is_some_and(|urls| urls.len() == 3) { Ok(()) } else { Err(String::new()) }
     })
     .await;
-    let url = format!("tls://localhost:{}", servers[0].port());
+    let url = format!("tls://{host}:{}", servers[0].port());
     let node = node("node-1", &url, &["--nats-ca", authority.file.to_str().unwrap(), "--wait", "60s"]);
     node.wait_ready(LIMIT).await;
 
     signal(&servers[0], Signal::USR2);
     wait_for_all_connections(&monitors[1..]).await;
     set(&node, "k", "v").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_remembers_a_discovered_server_that_its_own_server_no_longer_lists() {
+    let mut cluster = tokio::task::block_in_place(NatsCluster::start);
+    let observer = async_nats::connect(cluster.server(0).url()).await.unwrap();
+    let wait_for_listed = async |count: usize| {
+        eventually(LIMIT, &format!("the first server lists {count}"), || async {
+            let listed = observer.server_info().connect_urls;
+            (listed.len() == count).then_some(()).ok_or(listed)
+        })
+        .await;
+    };
+
+    wait_for_listed(3).await;
+    let connection = nats_ring::connect::Connection::open_core(&cluster.server(0).connect_options()).await.unwrap();
+
+    cluster.server(1).kill9();
+    cluster.server(2).kill9();
+    wait_for_listed(1).await;
+
+    cluster.server(0).kill9();
+    tokio::time::timeout(LIMIT, connection.connected().wait_for(|is_up| !is_up)).await.unwrap().unwrap();
+
+    cluster.server(1).start_again();
+    tokio::time::timeout(LIMIT, connection.connected().wait_for(|is_up| *is_up)).await.unwrap().unwrap();
 }
 
 /// Forwards one connection to `port`. A node's connection for plain clients is closed whenever `refuse` is set.

@@ -3,6 +3,7 @@
 //! `NATS_RING_PROGRAM` names another build of the program to test.
 
 mod certificates;
+mod closed_clients;
 mod connections;
 mod consumers;
 mod limits;

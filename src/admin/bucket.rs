@@ -19,7 +19,7 @@ use super::error::AdminError;
 use crate::connect::Connection;
 use crate::coord::nats::bucket_name;
 use crate::coord::{
-    ApprovedDrains, Entry, LeaseState, Revision, Store, WatchItem, WatchScope, WatchStream, exclusive_kind_in,
+    ApprovedDrains, Entry, Key, LeaseState, Record, Revision, Store, WatchItem, WatchScope, WatchStream,
 };
 use crate::types::{NodeName, RingName};
 
@@ -76,7 +76,12 @@ impl RingBucket {
         let read = || async { self.store.meta().await.map_err(|error| AdminError::Store(error.to_string())) };
         let entry = self.run_with_timeout("reading the ring's metadata", read).await?;
 
-        Ok(entry.and_then(|entry| exclusive_kind_in(&entry.value?)))
+        let Some(value) = entry.and_then(|entry| entry.value) else { return Ok(None) };
+
+        match Record::decode(&Key::Meta, &value) {
+            Ok(Record::Meta(meta)) => Ok(meta.exclusive_kind),
+            _ => Ok(None),
+        }
     }
 
     pub(super) async fn read_approved_drains(&self) -> Result<ApprovedDrains, AdminError> {

@@ -233,8 +233,7 @@ mod tests {
         let store = MemStore::new(1);
         let partitions = PartitionCount::DEFAULT;
         let key_hash = KeyHash::default();
-        let meta =
-            Record::Meta(Meta { nonce: uuid::Uuid::nil(), generation: Generation::new(1), partitions, key_hash });
+        let meta = Record::Meta(Meta::new(uuid::Uuid::nil(), Generation::new(1), partitions, key_hash));
 
         store.cas(&Key::Meta.text(), Revision::NONE, meta.encode(), Duration::from_secs(1)).await.unwrap();
         let bus = Arc::new(MemSwitch::new(1).bus());

@@ -280,7 +280,15 @@ mod tests {
         let generation = Generation::new(1);
         let epoch = Epoch::new(epoch);
         let state = ClaimState::Held;
-        let claim = Claim { generation, epoch, replicas: vec![owner.clone()], owner, state };
+        let claim = Claim {
+            generation,
+            epoch,
+            replicas: vec![owner.clone()],
+            owner,
+            state,
+            eligible: Vec::new(),
+            last_write: None,
+        };
 
         (Key::Own(PartitionId::new(0)), Record::Own(claim))
     }
@@ -293,7 +301,7 @@ mod tests {
     fn meta() -> (Key, Record) {
         let partitions = PartitionCount::new(1).unwrap();
         let key_hash = KeyHash::default();
-        (Key::Meta, Record::Meta(Meta { nonce: Uuid::nil(), generation: Generation::new(1), partitions, key_hash }))
+        (Key::Meta, Record::Meta(Meta::new(Uuid::nil(), Generation::new(1), partitions, key_hash)))
     }
 
     fn entry(key: Key, record: Record, revision: u64) -> Entry {

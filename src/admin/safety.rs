@@ -243,7 +243,7 @@ mod tests {
 
     fn meta(generation: u64) -> Meta {
         let partitions = PartitionCount::new(1).unwrap();
-        Meta { nonce: Uuid::nil(), generation: Generation::new(generation), partitions, key_hash: KeyHash::default() }
+        Meta::new(Uuid::nil(), Generation::new(generation), partitions, KeyHash::default())
     }
 
     /// Live nodes `a` and `b`, both planned for partition 0, with `replicas` as its in-sync set.
@@ -283,7 +283,7 @@ mod tests {
         view.plan = Some(plan);
         let epoch = Epoch::new(4);
         let replicas = replicas.iter().map(|name| id(name)).collect();
-        let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
+        let claim = Claim::new(generation, epoch, owner, replicas, ClaimState::Held);
 
         view.claims.insert(PartitionId::new(0), claim);
         view

@@ -189,7 +189,7 @@ impl Routing {
         while let Some(event) = watcher.next().await {
             let updates = match &event {
                 RecordEvent::Snapshot(updates) => updates.as_slice(),
-                RecordEvent::Change(update) => std::slice::from_ref(update.as_ref()),
+                RecordEvent::Change(update) => std::slice::from_ref(update),
                 RecordEvent::Reset(reason) => return FollowEnd::Reset(reason.clone()),
             };
 
@@ -202,7 +202,7 @@ impl Routing {
                     router.table().update(claims.apply_snapshot(found.meta.partitions, updates));
                     self.loaded.send_replace(true);
                 }
-                RecordEvent::Change(update) => router.table().update(claims.apply_change(*update)),
+                RecordEvent::Change(update) => router.table().update(claims.apply_change(update)),
                 RecordEvent::Reset(_) => {}
             }
         }
@@ -225,7 +225,7 @@ fn build_router(parts: &ClientParts, meta: &Meta) -> ConfiguredRouter {
 
 fn changed_meta(updates: &[Update], known: &Meta) -> Option<Meta> {
     updates.iter().find_map(|update| match &update.record {
-        Record::Meta(meta) if meta != known => Some(meta.clone()),
+        Record::Meta(meta) if !meta.has_same_shape(known) => Some(meta.clone()),
         _ => None,
     })
 }
@@ -242,7 +242,7 @@ mod tests {
         let owner = NodeId { node: NodeName::new("n").unwrap(), incarnation };
         let generation = Generation::new(1);
         let epoch = Epoch::new(epoch);
-        let claim = Claim { generation, epoch, owner, replicas: Vec::new(), state: ClaimState::Held };
+        let claim = Claim::new(generation, epoch, owner, Vec::new(), ClaimState::Held);
         let key = Key::Own(PartitionId::new(partition));
 
         Update { key, revision: Revision(revision), record: Record::Own(claim) }

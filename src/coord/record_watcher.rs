@@ -11,7 +11,8 @@ use std::time::Duration;
 use futures::stream::Peekable;
 use futures::{FutureExt, StreamExt};
 
-use super::records::{Key, Lease, Meta, Record, RecordError};
+use super::meta::Meta;
+use super::records::{Key, Lease, Record, RecordError};
 use super::store::{Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream};
 use crate::types::{Backoff, RandomSource};
 
@@ -33,19 +34,13 @@ pub struct Update {
 
 /// An event from a [`RecordWatcher`].
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant)] // Most events are changes, so a box would only add an allocation.
 pub enum RecordEvent {
     /// All records in the scope. Yielded first, and again after any gap.
     Snapshot(Vec<Update>),
     /// One record, later than the snapshot.
-    Change(Box<Update>),
+    Change(Update),
     /// The store was recreated or rolled back, or uses an unsupported format. This is the last item.
-    Reset(String),
-}
-
-/// A [`RecordEvent`] whose records a function of the caller's has decoded.
-pub(crate) enum WatchEvent<T> {
-    Snapshot(Vec<T>),
-    Change(T),
     Reset(String),
 }
 
@@ -84,15 +79,6 @@ impl RecordWatcher {
 
     /// Returns the next item, or `None` after a reset.
     pub async fn next(&mut self) -> Option<RecordEvent> {
-        Some(match self.next_with(read_entry).await? {
-            WatchEvent::Snapshot(updates) => RecordEvent::Snapshot(updates),
-            WatchEvent::Change(update) => RecordEvent::Change(Box::new(update)),
-            WatchEvent::Reset(reason) => RecordEvent::Reset(reason),
-        })
-    }
-
-    /// Like `next`, but decodes the entries with `read`, and skips those for which it returns `None`.
-    pub(crate) async fn next_with<T>(&mut self, read: fn(Entry) -> Option<T>) -> Option<WatchEvent<T>> {
         while !self.finished {
             let item = match &mut self.items {
                 Some(items) => items.next().await,
@@ -109,7 +95,7 @@ impl RecordWatcher {
             };
 
             let event = match item {
-                Some(item) => self.decode_item(item, read),
+                Some(item) => self.decode_item(item),
                 None => self.on_watch_lost().await,
             };
 
@@ -123,12 +109,12 @@ impl RecordWatcher {
 
     /// Takes up to `max` changes of claims (`own.*`) that are already queued, so that a caller that has fallen behind
     /// can batch them.
-    pub(crate) fn take_queued_claims<T>(&mut self, max: usize, read: fn(Entry) -> Option<T>) -> Vec<T> {
+    pub(crate) fn take_queued_claims(&mut self, max: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
 
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
         let next_queued = || match Pin::new(&mut *items).next_if(is_claim).now_or_never()?? {
-            WatchItem::Change(entry) => Some(read(entry)),
+            WatchItem::Change(entry) => Some(read_entry(entry)),
             _ => None,
         };
 
@@ -136,12 +122,12 @@ impl RecordWatcher {
     }
 
     /// Handles a lost watch: yields a reset if the store's identity changed, and otherwise backs off.
-    async fn on_watch_lost<T>(&mut self) -> Option<WatchEvent<T>> {
+    async fn on_watch_lost(&mut self) -> Option<RecordEvent> {
         self.items = None;
 
         if self.store.identity().await.is_ok_and(|identity| identity != self.identity) {
             self.finished = true;
-            return Some(WatchEvent::Reset(
+            return Some(RecordEvent::Reset(
                 "the bucket's 'meta' record changed: the bucket was recreated or rolled back".to_owned(),
             ));
         }
@@ -152,24 +138,26 @@ impl RecordWatcher {
         None
     }
 
-    fn decode_item<T>(&mut self, item: WatchItem, read: fn(Entry) -> Option<T>) -> Option<WatchEvent<T>> {
+    fn decode_item(&mut self, item: WatchItem) -> Option<RecordEvent> {
         self.backoff.reset();
 
         if let Some(error) = unsupported_format(&item) {
             self.finished = true;
-            return Some(WatchEvent::Reset(error.to_string()));
+            return Some(RecordEvent::Reset(error.to_string()));
         }
 
         match item {
-            WatchItem::Snapshot(entries) => Some(WatchEvent::Snapshot(entries.into_iter().filter_map(read).collect())),
-            WatchItem::Change(entry) => read(entry).map(WatchEvent::Change),
+            WatchItem::Snapshot(entries) => {
+                Some(RecordEvent::Snapshot(entries.into_iter().filter_map(read_entry).collect()))
+            }
+            WatchItem::Change(entry) => read_entry(entry).map(RecordEvent::Change),
             WatchItem::Gap(reason) => {
                 tracing::info!(scope = ?self.scope, reason, "watch interrupted");
                 None
             }
             WatchItem::Reset(reason) => {
                 self.finished = true;
-                Some(WatchEvent::Reset(reason))
+                Some(RecordEvent::Reset(reason))
             }
         }
     }
@@ -241,13 +229,6 @@ pub(crate) async fn read_leases(store: &dyn Store, scope: WatchScope) -> Result<
 /// # Errors
 /// [`ReadMetaError`] if the store does not respond or the record cannot be decoded.
 pub async fn read_meta(store: &dyn Store) -> Result<Option<(Revision, Meta)>, ReadMetaError> {
-    Ok(read_meta_value(store).await?.map(|(revision, meta, _)| (revision, meta)))
-}
-
-/// Like [`read_meta`], with the stored value, which may have fields that `Meta` lacks.
-pub(crate) async fn read_meta_value(
-    store: &dyn Store,
-) -> Result<Option<(Revision, Meta, bytes::Bytes)>, ReadMetaError> {
     let store_error = |reason: String| ReadMetaError::Store(reason);
     let read = tokio::time::timeout(READ_TIMEOUT, store.meta()).await;
     let found = read.map_err(|_| store_error(format!("no response within {READ_TIMEOUT:?}")))?;
@@ -258,7 +239,7 @@ pub(crate) async fn read_meta_value(
     };
 
     match Record::decode(&Key::Meta, &value) {
-        Ok(Record::Meta(meta)) => Ok(Some((revision, meta, value))),
+        Ok(Record::Meta(meta)) => Ok(Some((revision, meta))),
         Ok(_) => Ok(None),
         Err(error) => Err(ReadMetaError::Unreadable(error.to_string())),
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use uuid::Uuid;
 
 use super::member_facts::MemberFacts;
+use super::meta::Meta;
 use super::ring_config::RingConfig;
 use super::store::Revision;
-use crate::types::{Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, PartitionCount, PartitionId};
+use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version};
 
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u32 = 1;
@@ -63,20 +63,6 @@ impl Key {
             Some(_) => None,
         }
     }
-}
-
-/// `meta`: the parameters on which every node of a ring must agree.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Meta {
-    /// The ring's random ID, part of every fencing token.
-    pub nonce: Uuid,
-    /// Counts rollbacks and re-creations of the store.
-    pub generation: Generation,
-    /// Number of partitions.
-    pub partitions: PartitionCount,
-    /// The hash that maps keys to partitions.
-    #[serde(deserialize_with = "super::service_kind::deserialize_key_hash")]
-    pub key_hash: KeyHash,
 }
 
 /// State of a lease.
@@ -294,9 +280,34 @@ pub struct Claim {
     pub replicas: Vec<NodeId>,
     /// Held, recovering, released.
     pub state: ClaimState,
+    /// The nodes outside the in-sync set that have every acknowledged write.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub eligible: Vec<NodeId>,
+    /// In a released claim, the version of the partition's last write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_write: Option<Version>,
 }
 
 impl Claim {
+    /// A claim without eligible nodes or a last write.
+    pub fn new(generation: Generation, epoch: Epoch, owner: NodeId, replicas: Vec<NodeId>, state: ClaimState) -> Self {
+        Self { generation, epoch, owner, replicas, state, eligible: Vec::new(), last_write: None }
+    }
+
+    /// The claim that replaces this one in the same epoch. The caller must decide which nodes remain eligible.
+    pub(crate) fn with_set(&self, replicas: Vec<NodeId>, eligible: Vec<NodeId>) -> Self {
+        Self { eligible, ..Self::new(self.generation, self.epoch, self.owner.clone(), replicas, self.state) }
+    }
+
+    /// Whether both claims have the same generation, epoch, owner, in-sync set and state.
+    pub(crate) fn has_same_ownership(&self, other: &Self) -> bool {
+        self.generation == other.generation
+            && self.epoch == other.epoch
+            && self.owner == other.owner
+            && self.replicas == other.replicas
+            && self.state == other.state
+    }
+
     /// The owner, unless the claim was released.
     pub fn holder(&self) -> Option<&NodeId> {
         (self.state != ClaimState::Released).then_some(&self.owner)
@@ -415,6 +426,8 @@ impl Record {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use uuid::Uuid;
+
     use super::*;
     use crate::coord::OnLoss;
     use crate::types::Consistency;
@@ -431,7 +444,33 @@ mod tests {
             owner: owner.clone(),
             replicas: vec![owner],
             state: ClaimState::Held,
+            eligible: Vec::new(),
+            last_write: None,
         })
+    }
+
+    #[test]
+    fn the_stored_form_of_a_claims_optional_fields_is_stable() {
+        let required = concat!(
+            r#"{"format":1,"generation":1,"epoch":4,"#,
+            r#""owner":{"node":"a","incarnation":{"start":3,"id":"00000000-0000-0000-0000-000000000009"}},"#,
+            r#""replicas":[],"state":"released""#
+        );
+        let optional = concat!(
+            r#""eligible":[{"node":"b","incarnation":{"start":2,"id":"00000000-0000-0000-0000-000000000007"}}],"#,
+            r#""last_write":{"epoch":4,"sequence":17}"#
+        );
+
+        let stored = format!("{required},{optional}}}");
+        let record = Record::decode(&Key::Own(PartitionId::new(7)), stored.as_bytes()).unwrap();
+        assert_eq!(record.encode(), stored);
+
+        let Record::Own(claim) = record else { panic!("no claim") };
+        assert_eq!(claim.eligible[0].node.as_str(), "b");
+        assert_eq!(claim.last_write.unwrap().sequence, 17);
+
+        let rewritten = claim.with_set(Vec::new(), Vec::new());
+        assert_eq!(Record::Own(rewritten).encode(), format!("{required}}}"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::event::{Event, Origin};
-use crate::coord::{CasError, ExtendedUpdate, Key, MemberFacts, Record, Revision, Update, WatchScope};
+use crate::coord::{CasError, Key, MemberFacts, Record, Revision, Update, WatchScope};
 use crate::service::Release;
 use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, Time};
 
@@ -56,9 +56,9 @@ pub(crate) enum Input {
     /// Time has passed.
     Wake,
     /// The ring's records at the start of the watch or after a relist. Applied atomically.
-    RingSnapshot(Vec<ExtendedUpdate>),
+    RingSnapshot(Vec<Update>),
     /// One record of the ring changed.
-    RingChange(ExtendedUpdate),
+    RingChange(Update),
     /// The leases in the watch's scope, and whether that scope is `all` of them.
     LeaseSnapshot { all: bool, leases: Vec<Update> },
     /// One lease changed.
@@ -143,14 +143,9 @@ pub(crate) enum Input {
 }
 
 impl Input {
-    /// A [`Self::RingSnapshot`] whose claims have no extensions.
-    pub(crate) fn ring_snapshot(updates: Vec<Update>) -> Self {
-        Self::RingSnapshot(updates.into_iter().map(ExtendedUpdate::from).collect())
-    }
-
     /// Whether the input may change what is known of members, leases or plans.
     pub(crate) fn concerns_membership(&self) -> bool {
-        let is_claim = |extended: &ExtendedUpdate| matches!(extended.update.key, Key::Own(_));
+        let is_claim = |update: &Update| matches!(update.key, Key::Own(_));
         match self {
             Self::RingChange(update) => !is_claim(update),
             Self::RingSnapshot(updates) => !updates.iter().all(is_claim),
@@ -196,8 +191,6 @@ pub(crate) enum Action {
         key: Key,
         expected: Revision,
         record: Record,
-        /// The eligible nodes, if the record is a claim.
-        eligible: Vec<NodeId>,
         /// Whether to use the heartbeat connection rather than the data connection.
         heartbeat: bool,
         /// Subscribe to this partition's subject first, on the same connection, so that the acknowledgement also

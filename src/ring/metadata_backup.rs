@@ -36,7 +36,7 @@ pub(crate) struct MetadataBackup {
     pub(super) members_in_files: BTreeSet<NodeId>,
 }
 
-/// The last seen version of a claim.
+/// The last seen version of a claim, without its optional fields.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KnownClaim {
     pub(super) claim: Claim,
@@ -106,7 +106,10 @@ impl MetadataBackup {
             }
 
             let owner_was_live = claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
-            self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_was_live });
+
+            // The store may have moved on since, so a restored claim must not vouch for eligible nodes or a last write.
+            let claim = claim.with_set(claim.replicas.clone(), Vec::new());
+            self.claims.insert(*partition, KnownClaim { claim, owner_was_live });
         }
     }
 

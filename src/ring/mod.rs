@@ -14,7 +14,6 @@ mod machine;
 mod metadata_backup;
 #[doc(hidden)]
 pub mod plan;
-mod released;
 mod report;
 mod settings;
 mod view;
@@ -27,7 +26,6 @@ pub(crate) use io::{RecoveryTerms, RefillOutcome, RefillRequest, YieldCause};
 pub use machine::Machine;
 pub(crate) use machine::{ExpiredFailure, GcRound, Inheritance, StaleRecords};
 pub(crate) use metadata_backup::MetadataBackup;
-pub use released::{Action, Input};
 pub(crate) use report::PartitionWait;
 pub use report::{
     CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::coord::{
-    Claim, ClaimExtension, Key, Lease, LeaseState, Member, MemberFacts, MemberMemory, PlanRecord, Record, Revision,
-    RingConfig, Update,
+    Claim, Key, Lease, LeaseState, Member, MemberFacts, MemberMemory, PlanRecord, Record, Revision, RingConfig, Update,
 };
 use crate::types::guard::{self, Guard};
 use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version};
@@ -43,8 +42,6 @@ pub(crate) struct View {
     pub(crate) leases: BTreeMap<NodeName, Revisioned<Lease>>,
     /// By partition.
     pub(crate) claims: BTreeMap<PartitionId, Revisioned<Claim>>,
-    /// The extensions of those `claims` that have one.
-    extensions: BTreeMap<PartitionId, ClaimExtension>,
     /// The generation and epoch of each claim that a write of an earlier generation has replaced. Such a write was sent
     /// before a rollback, and found the revision that it expected again.
     pub(crate) overwritten: BTreeMap<PartitionId, (Generation, Epoch)>,
@@ -129,21 +126,13 @@ impl View {
 
                 insert_if_newer(&mut self.leases, node, Revisioned { revision, record })
             }
-            (Key::Own(partition), Record::Own(record)) => {
-                self.apply_claim(partition, revision, record, ClaimExtension::default())
-            }
+            (Key::Own(partition), Record::Own(record)) => self.apply_claim(partition, revision, record),
             _ => false,
         }
     }
 
-    /// Like `apply`, for a claim with its extension.
-    pub(crate) fn apply_claim(
-        &mut self,
-        partition: PartitionId,
-        revision: Revision,
-        record: Claim,
-        extension: ClaimExtension,
-    ) -> bool {
+    /// Like `apply`, for a claim.
+    pub(crate) fn apply_claim(&mut self, partition: PartitionId, revision: Revision, record: Claim) -> bool {
         if self.claims.get(&partition).is_some_and(|known| known.revision >= revision) {
             return false;
         }
@@ -151,22 +140,18 @@ impl View {
         self.impaired.remove(&partition);
         self.impaired.extend(self.is_impaired(&record).then_some(partition));
 
-        self.update_claim_refs(&record, &extension.eligible, |count| *count += 1);
+        self.update_claim_refs(&record, |count| *count += 1);
         let generation = record.generation;
-
-        let replaced_eligible = self.extensions.remove(&partition).unwrap_or_default().eligible;
-        if extension != ClaimExtension::default() {
-            self.extensions.insert(partition, extension);
-        }
 
         if let Some(replaced) = self.claims.insert(partition, Revisioned { revision, record }) {
             if generation < replaced.record.generation {
                 self.overwritten.insert(partition, (replaced.record.generation, replaced.record.epoch));
             }
 
-            self.update_claim_refs(&replaced.record, &replaced_eligible, |count| *count -= 1);
+            self.update_claim_refs(&replaced.record, |count| *count -= 1);
 
-            for id in replaced.record.replicas.iter().chain(replaced.record.holder()).chain(&replaced_eligible) {
+            let claim = &replaced.record;
+            for id in claim.replicas.iter().chain(claim.holder()).chain(&claim.eligible) {
                 if self.claim_refs.get(id) == Some(&ClaimRefCounts::default()) {
                     self.claim_refs.remove(id);
                 }
@@ -179,7 +164,7 @@ impl View {
 
     /// The nodes outside the partition's in-sync set that have every acknowledged write.
     pub(crate) fn eligible(&self, partition: PartitionId) -> &[NodeId] {
-        self.extensions.get(&partition).map_or(&[], |extension| &extension.eligible)
+        self.claims.get(&partition).map_or(&[], |seen| &seen.record.eligible)
     }
 
     /// The members of the partition's in-sync set, then its eligible nodes.
@@ -190,11 +175,11 @@ impl View {
 
     /// The version of the partition's last write, if its last owner has recorded it.
     pub(crate) fn last_write(&self, partition: PartitionId) -> Option<Version> {
-        self.extensions.get(&partition)?.last_write
+        self.claims.get(&partition)?.record.last_write
     }
 
-    fn update_claim_refs(&mut self, claim: &Claim, eligible: &[NodeId], change: impl Fn(&mut usize)) {
-        for id in eligible {
+    fn update_claim_refs(&mut self, claim: &Claim, change: impl Fn(&mut usize)) {
+        for id in &claim.eligible {
             change(&mut self.claim_refs.entry(id.clone()).or_default().as_eligible);
         }
 

@@ -55,12 +55,12 @@ impl FakeRing {
     }
 
     async fn meta(&self, generation: u64, partitions: u16) {
-        let meta = Meta {
-            nonce: Uuid::from_u128(1),
-            generation: Generation::new(generation),
-            partitions: PartitionCount::new(partitions).unwrap(),
-            key_hash: KeyHash::Xxh3,
-        };
+        let meta = Meta::new(
+            Uuid::from_u128(1),
+            Generation::new(generation),
+            PartitionCount::new(partitions).unwrap(),
+            KeyHash::Xxh3,
+        );
 
         self.write(&Key::Meta, Record::Meta(meta)).await;
     }
@@ -70,7 +70,7 @@ impl FakeRing {
         let owner = NodeId { node: NodeName::new(owner).unwrap(), incarnation };
         let generation = Generation::new(1);
         let epoch = Epoch::new(epoch);
-        let claim = Claim { generation, epoch, owner: owner.clone(), replicas: vec![owner], state };
+        let claim = Claim::new(generation, epoch, owner.clone(), vec![owner], state);
 
         self.write(&Key::Own(PartitionId::new(partition)), Record::Own(claim)).await;
     }

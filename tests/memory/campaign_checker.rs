@@ -191,7 +191,15 @@ fn claim(at: u64, epoch: u64, owner: u128) -> Change {
     let owner = NodeId { node: NodeName::new(format!("node-{owner}")).unwrap(), incarnation: incarnation(owner) };
     let generation = Generation::new(1);
     let epoch = Epoch::new(epoch);
-    let claim = Claim { generation, epoch, replicas: vec![owner.clone()], owner, state: ClaimState::Held };
+    let claim = Claim {
+        generation,
+        epoch,
+        replicas: vec![owner.clone()],
+        owner,
+        state: ClaimState::Held,
+        eligible: Vec::new(),
+        last_write: None,
+    };
 
     Change { at, what: What::Claim(0, claim) }
 }

@@ -92,20 +92,9 @@ fn records() -> Vec<(Key, Record)> {
         kept: Vec::new(),
     };
 
-    let claim = Claim {
-        generation: Generation::new(1),
-        epoch: Epoch::new(4),
-        owner: one.clone(),
-        replicas: vec![one.clone()],
-        state: ClaimState::Held,
-    };
+    let claim = Claim::new(Generation::new(1), Epoch::new(4), one.clone(), vec![one.clone()], ClaimState::Held);
 
-    let meta = Meta {
-        nonce: Uuid::from_u128(9),
-        generation: Generation::new(1),
-        partitions: PartitionCount::DEFAULT,
-        key_hash: KeyHash::Xxh3,
-    };
+    let meta = Meta::new(Uuid::from_u128(9), Generation::new(1), PartitionCount::DEFAULT, KeyHash::Xxh3);
 
     let lease =
         Lease { incarnation: one.incarnation, state: LeaseState::Live, beat: 12, lease_ms: 3000, resumed: None };

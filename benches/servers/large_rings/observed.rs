@@ -54,7 +54,7 @@ impl Observed {
     async fn take(&mut self) {
         match self.follower.next().await {
             Some(RecordEvent::Snapshot(updates)) => updates.into_iter().for_each(|update| self.note(update)),
-            Some(RecordEvent::Change(update)) => self.note(*update),
+            Some(RecordEvent::Change(update)) => self.note(update),
             Some(RecordEvent::Reset(reason)) => panic!("the ring began anew: {reason}"),
             None => panic!("nothing more to see"),
         }

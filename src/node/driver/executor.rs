@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::coord::{CasError, ClaimExtension, Key, Position, Record, Revision};
+use crate::coord::{CasError, Key, Position, Record, Revision};
 use crate::node::base::{NodeParts, RingShape, Supervisor, catch_panic};
 use crate::node::handoff::{
     Hooks, PendingOffer, TransferActivity, TransferSummary, TransferredState, seal_verdict, transfer,
@@ -84,9 +84,8 @@ pub(super) struct Executor {
 impl Executor {
     pub(super) fn execute(&mut self, action: Action) {
         match action {
-            Action::Cas { op, key, expected, record, eligible, heartbeat, subscribe, timeout } => {
-                let extension = ClaimExtension::with_eligible(eligible);
-                self.cas(CasWrite { op, key, expected, record, extension, timeout }, heartbeat, subscribe);
+            Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout } => {
+                self.cas(CasWrite { op, key, expected, record, timeout }, heartbeat, subscribe);
             }
             Action::OpenGate(until) => {
                 if self.parts.timing.is_margin_low(self.gate.margin()) {
@@ -189,7 +188,7 @@ impl Executor {
                 return Input::Cas { op: write.op, result: Err(CasError::Unknown(error.to_string())) };
             }
 
-            let value = write.extension.encode(&write.record);
+            let value = write.record.encode();
             let result = store.cas(&write.key.text(), write.expected, value, write.timeout).await;
             _ = result.as_ref().map(|revision| position.saw(*revision));
 
@@ -635,6 +634,5 @@ struct CasWrite {
     key: Key,
     expected: Revision,
     record: Record,
-    extension: ClaimExtension,
     timeout: Duration,
 }

@@ -301,7 +301,7 @@ impl NodePersistence {
         let Some(dir) = self.dir.clone() else { return false };
 
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
-        let meta = Meta { nonce, generation, partitions, key_hash };
+        let meta = Meta::new(nonce, generation, partitions, key_hash);
         let highest_revision = agreed.position.get();
         let exclusive_kind = self.parts.service.builtin_hooks().exclusive_kind.map(str::to_owned);
         let file = RingFile { meta, exclusive_kind, highest_revision, previous_membership, backup };

@@ -404,7 +404,8 @@ impl NodeRunner {
         Session {
             parts: Arc::clone(parts),
             shape: shape.clone(),
-            generation_start: agreed.start,
+            first_epoch: agreed.first_epoch,
+            previous_lease: agreed.previous_lease,
             store_identity: identity.clone(),
             // The highest store revision seen. Shared across incarnations, to detect a rollback while no watch is open.
             position: position.clone(),

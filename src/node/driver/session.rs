@@ -17,7 +17,7 @@ use super::executor::Executor;
 use super::memory::MemoryTracker;
 use super::operations::OperationsTracker;
 use crate::connect::SUBSCRIPTION_CAPACITY;
-use crate::coord::{GenerationStart, MemberFacts, Position, StoreIdentity, WatchScope};
+use crate::coord::{MemberFacts, Position, StoreIdentity, WatchScope};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor, Withdrawal, WithdrawalRequest};
 use crate::node::events::EventSender;
 use crate::node::handoff::{Hooks, Offers, Staging};
@@ -37,7 +37,7 @@ use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts, own_operations};
 use crate::rpc::{NetworkStatus, Router, subject};
 use crate::service::Gate;
-use crate::types::{NodeId, Throttle, Time};
+use crate::types::{Epoch, NodeId, Throttle, Time};
 
 /// Capacity of the input channel. Senders wait when it is full.
 const INPUT_CAPACITY: usize = 4096;
@@ -52,7 +52,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Session {
     pub(super) parts: Arc<NodeParts>,
     pub(super) shape: RingShape,
-    pub(super) generation_start: GenerationStart,
+    pub(super) first_epoch: Option<Epoch>,
+    pub(super) previous_lease: Duration,
     /// Identifies the store as this incarnation found it. A different value means that it was recreated or rolled back.
     pub(super) store_identity: StoreIdentity,
     /// The highest store revision seen.
@@ -99,7 +100,8 @@ impl Session {
     pub(super) async fn run(self) -> IncarnationOutcome {
         let now = self.parts.clock.now();
         let inheritance = Inheritance {
-            generation_start: self.generation_start,
+            first_epoch: self.first_epoch,
+            previous_lease: self.previous_lease,
             backup: self.backup.clone(),
             missing_replicas: RetainedReplicas::missing_from_files(&self.retained, &self.shape),
             versions: RetainedReplicas::versions_in(&self.retained),

@@ -15,9 +15,8 @@ use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::replaced_ring;
 use super::view::IncarnationView;
-use crate::coord::{GenerationStart, Key, Meta, Record, exclusive_kind_in};
+use crate::coord::{Key, Meta, Record};
 use crate::node::base::RingShape;
 use crate::rpc::{Bus, Headers, Message, RequestError, subject};
 use crate::types::{BootClock, Clock, RingName, Throttle};
@@ -64,18 +63,18 @@ impl RingIdentity {
         self.shape.lock()
     }
 
-    fn encode_meta(&self, next_start: GenerationStart) -> Bytes {
+    fn meta(&self) -> Meta {
         let RingShape { nonce, generation, partitions, key_hash } = self.shape().clone();
-        let meta = Meta { nonce, generation, partitions, key_hash };
+        let exclusive_kind = self.exclusive_kind.map(str::to_owned);
 
-        replaced_ring::encode_meta(&meta, self.exclusive_kind, next_start, &[])
+        Meta { exclusive_kind, ..Meta::new(nonce, generation, partitions, key_hash) }
     }
 
     /// Announces the identity to every reachable node that uses the same ring name.
     pub(in crate::node) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
         let subject = subject::identity(ring);
         let headers = domain_header(bus);
-        let payload = self.encode_meta(GenerationStart::default());
+        let payload = Record::Meta(self.meta()).encode();
 
         // A failure is ignored: another ring that cannot be reached does no harm yet, and its nodes announce themselves
         // when they start.
@@ -114,11 +113,13 @@ impl RingIdentity {
 
                     let Some(subject) = request.reply else { continue };
 
-                    let next_start = GenerationStart::after_lease(view.borrow().longest_lease());
+                    // The requester starts the next generation, for which the current leases are the previous ones.
+                    let mut meta = self.meta();
+                    meta.set_previous_lease(view.borrow().longest_lease());
 
                     // A node in another domain has its own bucket, so it must not adopt this identity. Send an empty
                     // reply, because it would keep waiting for a subscriber that stays silent.
-                    let payload = if other_domain { Bytes::new() } else { self.encode_meta(next_start) };
+                    let payload = if other_domain { Bytes::new() } else { Record::Meta(meta).encode() };
 
                     // The requester retries if the reply is lost.
                     let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
@@ -149,12 +150,12 @@ pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) ->
         let response = bus.request(&subject, domain_header(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
         match &response {
             Ok(response) => match Record::decode(&Key::Meta, &response.payload) {
-                Ok(Record::Meta(Meta { nonce, generation, partitions, key_hash })) => {
-                    return Some(RunningRing {
-                        shape: RingShape { nonce, generation, partitions, key_hash },
-                        exclusive_kind: exclusive_kind_in(&response.payload),
-                        longest_lease: GenerationStart::decode(&response.payload).previous_lease(),
-                    });
+                Ok(Record::Meta(meta)) => {
+                    let longest_lease = meta.previous_lease();
+                    let Meta { nonce, generation, partitions, key_hash, exclusive_kind, .. } = meta;
+                    let shape = RingShape { nonce, generation, partitions, key_hash };
+
+                    return Some(RunningRing { shape, exclusive_kind, longest_lease });
                 }
                 _ if response.payload.is_empty() => {}
                 _ => tracing::warn!("cannot decode the response from another node of this ring"),

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use super::{identity, initial_config, replaced_ring};
 use crate::coord::{
-    CasError, GenerationStart, Key, Lease, LeaseState, Meta, OLDEST_PEER_RELEASE, Position, ReadMetaError, Revision,
-    RingConfig, StoreIdentity, WatchScope, exclusive_kind_in, read_leases, read_meta_value, read_records,
+    CasError, Key, Lease, LeaseState, Meta, OLDEST_PEER_RELEASE, Position, ReadMetaError, Record, Revision, RingConfig,
+    StoreIdentity, WatchScope, read_leases, read_meta, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, last_ring};
 use crate::types::guard::{self, Guard};
-use crate::types::{Generation, NodeId, NodeName, Time};
+use crate::types::{Epoch, Generation, NodeId, NodeName, Time};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -26,7 +26,10 @@ const OTHER_KIND_IN_FILES_HINT: &str = "the data directory is from that ring, an
 /// The ring and store that a node has agreed to join.
 pub(in crate::node) struct AgreedMeta {
     pub(in crate::node) shape: RingShape,
-    pub(in crate::node) start: GenerationStart,
+    /// See [`Meta::first_epoch`].
+    pub(in crate::node) first_epoch: Option<Epoch>,
+    /// See [`Meta::previous_lease`].
+    pub(in crate::node) previous_lease: Duration,
     /// Identifies this instance of the store.
     pub(in crate::node) identity: StoreIdentity,
     /// The highest revision seen. A store whose latest revision is lower was rolled back.
@@ -180,31 +183,36 @@ async fn agree_voiding(
 ) -> Result<AgreedMeta, MetaError> {
     loop {
         let store = &*parts.store;
-        let stored = read_meta_value(store).await?;
-        let stored_kind = stored.as_ref().and_then(|(_, _, value)| exclusive_kind_in(value));
+        let stored = read_meta(store).await?;
+        let stored_kind = stored.as_ref().and_then(|(_, meta)| meta.exclusive_kind.as_deref());
 
         // Not even an older ring may replace one of an exclusive kind, whose state exists nowhere else.
         if stored_kind.is_some() {
-            check_kind(parts, stored_kind.as_deref(), OTHER_KIND_HINT)?;
+            check_kind(parts, stored_kind, OTHER_KIND_HINT)?;
         }
 
-        let (proposed, mut start) = match &stored {
-            Some((revision, meta, value)) => match known {
+        let mut proposed = match &stored {
+            Some((revision, meta)) => match known {
                 Some(known) if should_restore(parts, known, meta).await? => {
                     next_generation(&known.shape, known.longest_lease)
                 }
                 _ => {
-                    check_kind(parts, stored_kind.as_deref(), OTHER_KIND_HINT)?;
+                    check_kind(parts, stored_kind, OTHER_KIND_HINT)?;
 
                     let shape = check_settings(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
 
                     position.saw(*revision);
-                    let start = GenerationStart::decode(value);
-                    let voided = replaced_ring::voided_by(value);
 
-                    return Ok(AgreedMeta { shape, start, identity, position, voided });
+                    return Ok(AgreedMeta {
+                        shape,
+                        first_epoch: meta.first_epoch,
+                        previous_lease: meta.previous_lease(),
+                        identity,
+                        position,
+                        voided: meta.voided.clone(),
+                    });
                 }
             },
             None => {
@@ -225,22 +233,26 @@ async fn agree_voiding(
                 }
             }
         };
+
+        proposed.exclusive_kind = parts.service.builtin_hooks().exclusive_kind.map(str::to_owned);
+        proposed.voided = voided.to_vec();
+
         // Other services have no versions, and their fencing tokens name the ring.
         if parts.service.replicates()
             && let Some(unix_time) = store.unix_time()
         {
-            start.set_date(proposed.generation, unix_time);
+            proposed.set_date(unix_time);
         }
 
-        let replaces_other_ring = stored.as_ref().is_some_and(|(_, meta, _)| meta.nonce != proposed.nonce);
+        let replaces_other_ring = stored.as_ref().is_some_and(|(_, meta)| meta.nonce != proposed.nonce);
         let has_void_records = replaces_other_ring || !voided.is_empty();
         let mut replaced_records = if has_void_records { replaced_ring::records(store).await? } else { Vec::new() };
         replaced_records.retain(|update| replaces_other_ring || replaced_ring::is_of(voided, update));
         // Nodes that missed a rollback learn of it from this write, and evict this node if it takes a whole lease. So
         // retry early, unless records must be voided, which needs the acknowledgement.
         let timeout = if stored.is_some() && !has_void_records { parts.timing.beat().min(TIMEOUT) } else { TIMEOUT };
-        let expected = stored.map_or(Revision::NONE, |(revision, ..)| revision);
-        let value = replaced_ring::encode_meta(&proposed, parts.service.builtin_hooks().exclusive_kind, start, voided);
+        let expected = stored.map_or(Revision::NONE, |(revision, _)| revision);
+        let value = Record::Meta(proposed).encode();
         match store.cas(&Key::Meta.text(), expected, value, timeout).await {
             // Always read `meta` back, because another node may have written first.
             Ok(_) => replaced_ring::void(store, replaced_records).await,
@@ -301,14 +313,17 @@ async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &
 }
 
 /// The same ring in its next generation.
-fn next_generation(shape: &RingShape, longest_lease: Duration) -> (Meta, GenerationStart) {
+fn next_generation(shape: &RingShape, longest_lease: Duration) -> Meta {
     let RingShape { nonce, generation, partitions, key_hash } = shape.clone();
-    (Meta { nonce, generation: generation.next(), partitions, key_hash }, GenerationStart::after_lease(longest_lease))
+    let mut meta = Meta::new(nonce, generation.next(), partitions, key_hash);
+    meta.set_previous_lease(longest_lease);
+
+    meta
 }
 
 /// Chooses `meta` for an empty store: the next generation of the ring known to running nodes or to this node's files,
 /// or else a new ring.
-async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Result<(Meta, GenerationStart), MetaError> {
+async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Result<Meta, MetaError> {
     if let Some(running) = identity::query(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
         check_kind(parts, running.exclusive_kind.as_deref(), OTHER_KIND_HINT)?;
 
@@ -337,14 +352,7 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
         return Err(MetaError::Refused(reason));
     }
 
-    let meta = Meta {
-        nonce: parts.chance.uuid(),
-        generation: Generation::new(1),
-        partitions: parts.partitions,
-        key_hash: parts.key_hash,
-    };
-
-    Ok((meta, GenerationStart::default()))
+    Ok(Meta::new(parts.chance.uuid(), Generation::new(1), parts.partitions, parts.key_hash))
 }
 
 /// Checks that this node's service has the ring's exclusive kind, or that neither has one.
@@ -378,6 +386,6 @@ fn check_settings(parts: &NodeParts, meta: &Meta) -> Result<RingShape, MetaError
         });
     }
 
-    let Meta { nonce, generation, partitions, key_hash } = meta.clone();
+    let Meta { nonce, generation, partitions, key_hash, .. } = *meta;
     Ok(RingShape { nonce, generation, partitions, key_hash })
 }

@@ -9,16 +9,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt;
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use crate::coord::{
-    Claim, ClaimState, FORMAT, GenerationStart, Key, Lease, Meta, PlanRecord, ReadMetaError, Record, Store, Update,
-    WatchScope, encode_key_hash, read_records,
+    Claim, ClaimState, Key, Lease, PlanRecord, ReadMetaError, Record, Store, Update, WatchScope, read_records,
 };
-use crate::types::{Epoch, Generation, NodeId, NodeName, PartitionCount};
+use crate::types::{Epoch, Generation, NodeId, NodeName};
 
 const CONCURRENCY: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,39 +22,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Reads the records to void. Call this before replacing `meta`, so that no restored record is included.
 pub(super) async fn records(store: &dyn Store) -> Result<Vec<Update>, ReadMetaError> {
     read_records(store, WatchScope::Ring).await
-}
-
-#[derive(Serialize)]
-struct StoredMeta<'a> {
-    format: u32,
-    nonce: Uuid,
-    generation: Generation,
-    partitions: PartitionCount,
-    key_hash: String,
-    #[serde(flatten)]
-    start: GenerationStart,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    voided: &'a [NodeId],
-}
-
-#[derive(Deserialize)]
-struct Voided {
-    voided: Vec<NodeId>,
-}
-
-/// Encodes `meta` with the ring's exclusive kind, the start of its generation and the incarnations whose data is void.
-pub(super) fn encode_meta(meta: &Meta, kind: Option<&str>, start: GenerationStart, voided: &[NodeId]) -> Bytes {
-    let Meta { nonce, generation, partitions, key_hash } = *meta;
-    let key_hash = encode_key_hash(key_hash, kind);
-    let stored = StoredMeta { format: FORMAT, nonce, generation, partitions, key_hash, start, voided };
-
-    // Plain data with string keys: serialising it cannot fail.
-    serde_json::to_vec(&stored).unwrap_or_default().into()
-}
-
-/// The incarnations that a stored `meta` lists as void.
-pub(super) fn voided_by(meta: &[u8]) -> Vec<NodeId> {
-    serde_json::from_slice(meta).map(|Voided { voided }| voided).unwrap_or_default()
 }
 
 fn leases(records: &[Update]) -> impl Iterator<Item = (&NodeName, &Lease)> {
@@ -110,9 +73,7 @@ pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
     let state = ClaimState::Released;
     let void_one = |Update { key, revision, record }| async move {
         let voided = match record {
-            Record::Own(claim) => {
-                Record::Own(Claim { generation, epoch: Epoch::ZERO, replicas: Vec::new(), state, ..claim })
-            }
+            Record::Own(claim) => Record::Own(Claim::new(generation, Epoch::ZERO, claim.owner, Vec::new(), state)),
             Record::Plan(plan) => Record::Plan(PlanRecord { generation, version: 0, ..plan }),
             _ => return,
         };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::coord::{ExtendedUpdate, Position, RecordWatcher, Store, StoreIdentity, WatchEvent, WatchScope};
+use crate::coord::{Position, RecordEvent, RecordWatcher, Store, StoreIdentity, Update, WatchScope};
 use crate::ring::io::Input;
 use crate::types::RandomSource;
 
@@ -72,11 +72,10 @@ impl WatchTask {
             .with_position(self.position.clone())
             .with_rng(self.rng.clone());
 
-        while let Some(event) = watcher.next_with(ExtendedUpdate::read).await {
-            let is_snapshot = matches!(event, WatchEvent::Snapshot(_));
-            let is_ring_change = self.scope == WatchScope::Ring && matches!(event, WatchEvent::Change(_));
-            let queued =
-                if is_ring_change { watcher.take_queued_claims(BATCH_MAX, ExtendedUpdate::read) } else { Vec::new() };
+        while let Some(event) = watcher.next().await {
+            let is_snapshot = matches!(event, RecordEvent::Snapshot(_));
+            let is_ring_change = self.scope == WatchScope::Ring && matches!(event, RecordEvent::Change(_));
+            let queued = if is_ring_change { watcher.take_queued_claims(BATCH_MAX) } else { Vec::new() };
 
             for input in batch(self.input(event), queued) {
                 if self.inputs.send(input).await.is_err() {
@@ -90,17 +89,15 @@ impl WatchTask {
         }
     }
 
-    fn input(&self, event: WatchEvent<ExtendedUpdate>) -> Input {
+    fn input(&self, event: RecordEvent) -> Input {
         let watches_leases = self.scope != WatchScope::Ring;
         let all = self.scope == WatchScope::AllLeases;
         match event {
-            WatchEvent::Snapshot(leases) if watches_leases => {
-                Input::LeaseSnapshot { all, leases: leases.into_iter().map(|lease| lease.update).collect() }
-            }
-            WatchEvent::Snapshot(updates) => Input::RingSnapshot(updates),
-            WatchEvent::Change(lease) if watches_leases => Input::LeaseChange(lease.update),
-            WatchEvent::Change(update) => Input::RingChange(update),
-            WatchEvent::Reset(reason) => Input::StoreReset(reason),
+            RecordEvent::Snapshot(leases) if watches_leases => Input::LeaseSnapshot { all, leases },
+            RecordEvent::Snapshot(updates) => Input::RingSnapshot(updates),
+            RecordEvent::Change(lease) if watches_leases => Input::LeaseChange(lease),
+            RecordEvent::Change(update) => Input::RingChange(update),
+            RecordEvent::Reset(reason) => Input::StoreReset(reason),
         }
     }
 }
@@ -108,7 +105,7 @@ impl WatchTask {
 /// Combines many changes into one input, a `RingSnapshot` of only those records. The coordinator scans all members
 /// after each input. While a large ring's partitions are being claimed, one input per change would make the node lag,
 /// and starve other nodes on its host.
-fn batch(first: Input, queued: Vec<ExtendedUpdate>) -> Vec<Input> {
+fn batch(first: Input, queued: Vec<Update>) -> Vec<Input> {
     match first {
         Input::RingChange(first) if queued.len() >= BATCH_MIN => {
             vec![Input::RingSnapshot(std::iter::once(first).chain(queued).collect())]
@@ -140,7 +137,7 @@ mod tests {
             NodeId { node: NodeName::new("n").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };
         let generation = Generation::new(1);
         let epoch = Epoch::new(1);
-        let claim = Claim { generation, epoch, owner, replicas: Vec::new(), state: ClaimState::Held };
+        let claim = Claim::new(generation, epoch, owner, Vec::new(), ClaimState::Held);
 
         let mut inputs = async |claims: std::ops::Range<u16>| {
             for n in claims {
@@ -148,10 +145,8 @@ mod tests {
                 store.cas(&format!("own.{n}"), Revision::NONE, value, Duration::from_secs(1)).await.unwrap();
             }
 
-            let Some(WatchEvent::Change(first)) = watcher.next_with(ExtendedUpdate::read).await else {
-                panic!("no change")
-            };
-            batch(Input::RingChange(first), watcher.take_queued_claims(BATCH_MAX, ExtendedUpdate::read))
+            let Some(RecordEvent::Change(first)) = watcher.next().await else { panic!("no change") };
+            batch(Input::RingChange(first), watcher.take_queued_claims(BATCH_MAX))
         };
 
         let few = inputs(0..5).await;

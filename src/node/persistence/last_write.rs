@@ -10,8 +10,7 @@ use std::time::Duration;
 use futures::StreamExt;
 
 use crate::coord::{
-    CasError, Claim, ClaimExtension, ClaimState, Entry, ExtendedUpdate, Key, Record, Revision, Store, Update,
-    WatchItem, WatchScope,
+    CasError, Claim, ClaimState, Entry, Key, Record, Revision, Store, Update, WatchItem, WatchScope, read_entry,
 };
 use crate::types::{NodeId, PartitionId, Version};
 
@@ -24,15 +23,14 @@ struct ReleasedClaim {
     partition: PartitionId,
     revision: Revision,
     claim: Claim,
-    extension: ClaimExtension,
 }
 
 impl ReleasedClaim {
     fn decode(entry: Entry) -> Option<Self> {
-        let ExtendedUpdate { update, extension } = ExtendedUpdate::read(entry)?;
+        let update = read_entry(entry)?;
         let Update { key: Key::Own(partition), revision, record: Record::Own(claim) } = update else { return None };
 
-        (claim.state == ClaimState::Released).then_some(Self { partition, revision, claim, extension })
+        (claim.state == ClaimState::Released).then_some(Self { partition, revision, claim })
     }
 }
 
@@ -44,7 +42,7 @@ pub(in crate::node) async fn record(store: &dyn Store, me: &NodeId, versions: &B
             return None;
         }
 
-        released.extension.last_write = Some(*versions.get(&released.partition)?);
+        released.claim.last_write = Some(*versions.get(&released.partition)?);
         Some(released)
     })
     .await;
@@ -57,13 +55,13 @@ pub(in crate::node) async fn rejoin_sets(
     versions: &BTreeMap<PartitionId, Version>,
 ) {
     rewrite(store, |mut released| {
-        let (last_write, version) = released.extension.last_write.zip(versions.get(&released.partition))?;
+        let (last_write, version) = released.claim.last_write.zip(versions.get(&released.partition))?;
         if *version != last_write || released.claim.replicas.iter().any(|id| id.node == saved_by.node) {
             return None;
         }
 
         released.claim.replicas.push(saved_by.clone());
-        released.extension.eligible.retain(|id| id.node != saved_by.node);
+        released.claim.eligible.retain(|id| id.node != saved_by.node);
         Some(released)
     })
     .await;
@@ -72,8 +70,8 @@ pub(in crate::node) async fn rejoin_sets(
 /// Replaces each released claim with the result of `change`, if there is one. Starts again after a conflict, because
 /// nodes that start together rewrite the same claims.
 async fn rewrite(store: &dyn Store, change: impl Fn(ReleasedClaim) -> Option<ReleasedClaim>) {
-    let write = |ReleasedClaim { partition, revision, claim, extension }| async move {
-        let value = extension.encode(&Record::Own(claim));
+    let write = |ReleasedClaim { partition, revision, claim }| async move {
+        let value = Record::Own(claim).encode();
         store.cas(&Key::Own(partition).text(), revision, value, TIME_LIMIT).await.err()
     };
 

@@ -203,7 +203,7 @@ mod tests {
             let replicas = members(set);
             let generation = Generation::new(1);
             let state = ClaimState::Held;
-            let claim = Claim { generation, epoch: Epoch::new(5), owner: replicas[0].clone(), replicas, state };
+            let claim = Claim::new(generation, Epoch::new(5), replicas[0].clone(), replicas, state);
 
             verdict = descendants.observe(&id("a2"), &claim, replaced_at.map(Epoch::new), &[]);
         }

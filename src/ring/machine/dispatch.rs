@@ -7,7 +7,7 @@ use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
 use super::partition::{self, followers, grace, handoff, hooks, recovery, refill, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
-use crate::coord::{CasError, ExtendedUpdate, Key, Record, Revision, Update};
+use crate::coord::{CasError, Key, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::failure::StepFailure;
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
@@ -66,11 +66,11 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::RingChange(update) => apply_update(state, update),
         Input::LeaseSnapshot { all, leases } => {
             failure_detector::forget_removed_leases(state, all, &leases);
-            leases.into_iter().for_each(|update| apply_update(state, update.into()));
+            leases.into_iter().for_each(|update| apply_update(state, update));
             state.leases_seen = true;
             state.coordination.all_leases_seen |= all;
         }
-        Input::LeaseChange(update) => apply_update(state, update.into()),
+        Input::LeaseChange(update) => apply_update(state, update),
         Input::Cas { op, result } => cas_done(state, op, result),
         // A node that is giving up its lease starts and hands off nothing more.
         Input::Hook { .. } | Input::Idle { .. } | Input::Transferred { .. } if state.is_giving_up() => {}
@@ -120,8 +120,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
     }
 }
 
-fn apply_update(state: &mut MachineState, extended: ExtendedUpdate) {
-    let ExtendedUpdate { update, extension } = extended;
+fn apply_update(state: &mut MachineState, update: Update) {
     let Update { key, revision, record } = update;
     if let Record::Meta(meta) = &record {
         if meta.generation != state.identity.generation {
@@ -150,12 +149,7 @@ fn apply_update(state: &mut MachineState, extended: ExtendedUpdate) {
     let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
 
-    let is_new = match (key, record) {
-        (Key::Own(partition), Record::Own(claim)) => state.view.apply_claim(partition, revision, claim, extension),
-        (key, record) => state.view.apply(key, revision, record),
-    };
-
-    if !is_new {
+    if !state.view.apply(key, revision, record) {
         return;
     }
 

@@ -35,7 +35,6 @@ mod tests;
 mod validate;
 
 use crate::ring::io::{Action, Input};
-use crate::ring::released;
 use crate::ring::settings::{Identity, Timing};
 use crate::types::Time;
 
@@ -67,19 +66,12 @@ impl Machine {
     }
 
     /// One step: applies the inputs in order, reconciles once, and returns the actions to execute, in order. Nothing
-    /// else changes the machine.
+    /// else changes the machine. Inputs are ignored once the incarnation has ended.
     pub(crate) fn handle(&mut self, now: Time, inputs: impl IntoIterator<Item = Input>) -> Vec<Action> {
         dispatch::step(&mut self.state, now, inputs)
     }
 
-    /// Applies an input and returns the actions to execute, in order. Inputs are ignored once the incarnation has
-    /// ended.
-    pub fn step(&mut self, now: Time, input: released::Input) -> Vec<released::Action> {
-        let actions = self.handle(now, [input.into_internal()]);
-        actions.into_iter().filter_map(released::Action::from_internal).collect()
-    }
-
-    /// The latest time at which to call [`Machine::step`] again, even without new input.
+    /// The latest time at which to call [`Machine::handle`] again, even without new input.
     pub fn next_wake(&self) -> Option<Time> {
         dispatch::next_wake(&self.state)
     }

@@ -256,7 +256,7 @@ mod tests {
         let epoch = Epoch::new(epoch);
         let replicas = vec![owner.clone()];
 
-        Claim { generation, epoch, owner, replicas, state: ClaimState::Held }
+        Claim::new(generation, epoch, owner, replicas, ClaimState::Held)
     }
 
     #[test]

@@ -486,7 +486,7 @@ mod tests {
 
     fn claim(epoch: u64, owner: &str, state: ClaimState) -> Claim {
         let replicas = ["n1", "n2"].map(node).to_vec();
-        Claim { generation: Generation::new(1), epoch: Epoch::new(epoch), owner: node(owner), replicas, state }
+        Claim::new(Generation::new(1), Epoch::new(epoch), node(owner), replicas, state)
     }
 
     fn wrote(copies: &mut Copies, claim: &Claim) {

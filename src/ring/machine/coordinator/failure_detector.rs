@@ -204,7 +204,6 @@ pub(super) fn evict_silent(state: &mut MachineState) {
             key: Key::Lease(node),
             expected,
             record: Record::Lease(Lease { state: LeaseState::Evicted, ..lease }),
-            eligible: Vec::new(),
             heartbeat: true,
             subscribe: None,
             timeout: state.timing.beat(),

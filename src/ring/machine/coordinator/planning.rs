@@ -280,7 +280,6 @@ fn write_plan(state: &mut MachineState, plan: PlanRecord, unconstrained: bool) {
         key: Key::Plan,
         expected,
         record: Record::Plan(plan),
-        eligible: Vec::new(),
         heartbeat: false,
         subscribe: None,
         timeout: state.timing.lease / 2,

@@ -71,7 +71,7 @@ pub(crate) fn longest_lease(state: &MachineState) -> Duration {
         return longest;
     }
 
-    longest.max(state.generation_start.previous_lease()).max(state.restoring.backup.longest_lease())
+    longest.max(state.previous_lease).max(state.restoring.backup.longest_lease())
 }
 
 /// How long this node may serve with its followers' confirmation once its gate has closed. The shortest lease in the

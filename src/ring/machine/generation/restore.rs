@@ -8,9 +8,10 @@
 //! already gone, and otherwise after three leases, because the owner may return with a newer version.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::fencing;
-use crate::coord::{CasError, Claim, ClaimState, GenerationStart, Key, Record, Revision};
+use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{MachineState, RestoreState, Wakes};
 use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
@@ -32,7 +33,10 @@ const MAX_DELAY_LEASES: u32 = 3;
 /// The initial state of an incarnation, from `meta`, its predecessors and its files.
 #[derive(Default)]
 pub(crate) struct Inheritance {
-    pub(crate) generation_start: GenerationStart,
+    /// The epoch of each partition's first owner, if it is not the lowest of the generation.
+    pub(crate) first_epoch: Option<Epoch>,
+    /// The longest lease that was known to be in use before this generation, or zero.
+    pub(crate) previous_lease: Duration,
     /// The records that the previous incarnation remembered.
     pub(crate) backup: MetadataBackup,
     /// The partitions of which the node's files had no replica.
@@ -46,7 +50,8 @@ pub(crate) struct Inheritance {
 }
 
 pub(crate) fn seed(state: &mut MachineState, inheritance: Inheritance) {
-    let Inheritance { generation_start, backup, missing_replicas, versions, rebooted, saved_by } = inheritance;
+    let Inheritance { first_epoch, previous_lease, backup, missing_replicas, versions, rebooted, saved_by } =
+        inheritance;
     let previous = state.identity.former.as_ref().map(|membership| membership.was);
     let saved_by = previous.filter(|previous| Some(previous.id) == saved_by);
 
@@ -65,7 +70,8 @@ pub(crate) fn seed(state: &mut MachineState, inheritance: Inheritance) {
     };
 
     backup.set_saved_by(saved_by);
-    state.generation_start = generation_start;
+    state.first_epoch = first_epoch;
+    state.previous_lease = previous_lease;
     state.restoring =
         RestoreState { backup, remaining, missing_replicas, versions, rebooted, saved_by, ..RestoreState::default() };
 }
@@ -107,16 +113,7 @@ pub(crate) fn advance(state: &mut MachineState) {
         state.restoring.writes.insert(op, key.clone());
 
         let timeout = state.timing.lease / 2;
-        state.actions.push(Action::Cas {
-            op,
-            key,
-            expected,
-            record,
-            eligible: Vec::new(),
-            heartbeat: false,
-            subscribe: None,
-            timeout,
-        });
+        state.actions.push(Action::Cas { op, key, expected, record, heartbeat: false, subscribe: None, timeout });
     }
 }
 

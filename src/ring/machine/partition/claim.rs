@@ -3,7 +3,7 @@
 //! Requests stay parked until the claim is known to have won or lost.
 
 use super::{recovery, release, replica_set};
-use crate::coord::{Claim, ClaimExtension, ClaimState, Key, Record, Revision};
+use crate::coord::{Claim, ClaimState, Key, Record, Revision};
 use crate::ring::event::Origin;
 use crate::ring::io::{Action, RecoveryTerms};
 use crate::ring::machine::state::{Claiming, Handoff, MachineState, PartitionPhase};
@@ -42,8 +42,8 @@ pub(super) fn begin(state: &mut MachineState, partition: PartitionId, request: C
 
     let ClaimRequest { expected, epoch, origin, replicas, eligible, state: claim_state, terms, abandoned } = request;
     let generation = state.identity.generation;
-    let claim =
-        Claim { generation, epoch, owner: me, replicas: replica_set::owner_first(state, replicas), state: claim_state };
+    let replicas = replica_set::owner_first(state, replicas);
+    let claim = Claim { generation, epoch, owner: me, replicas, state: claim_state, eligible, last_write: None };
     let retry_at = state.now;
 
     state.actions.push(Action::Park { partition, epoch });
@@ -53,7 +53,6 @@ pub(super) fn begin(state: &mut MachineState, partition: PartitionId, request: C
             op: None,
             expected,
             claim,
-            eligible,
             terms,
             origin,
             unsettled: false,
@@ -72,7 +71,7 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > claiming.expected
     {
-        let is_own = seen.record == claiming.claim;
+        let is_own = seen.record.has_same_ownership(&claiming.claim);
         let revision = seen.revision;
         return if is_own { won(state, partition, revision) } else { lost(state, partition) };
     }
@@ -90,7 +89,6 @@ fn send(state: &mut MachineState, partition: PartitionId) {
     claiming.op = Some(op);
     let expected = claiming.expected;
     let claim = claiming.claim.clone();
-    let eligible = claiming.eligible.clone();
 
     state.slots.write_sent(op, partition);
     state.actions.push(Action::Cas {
@@ -98,7 +96,6 @@ fn send(state: &mut MachineState, partition: PartitionId) {
         key: Key::Own(partition),
         expected,
         record: Record::Own(claim),
-        eligible,
         heartbeat: false,
         subscribe: Some(partition),
         timeout,
@@ -115,7 +112,7 @@ pub(super) fn won(state: &mut MachineState, partition: PartitionId, revision: Re
     let origin = claiming.origin;
     let claim_state = claiming.claim.state;
 
-    state.view.apply_claim(partition, revision, claiming.claim, ClaimExtension::with_eligible(claiming.eligible));
+    state.view.apply_claim(partition, revision, claiming.claim);
     state.emit_route(partition);
     state.slots[partition.index()].replication.begin();
 

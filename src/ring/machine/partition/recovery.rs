@@ -9,7 +9,7 @@
 
 use super::listed::Listed;
 use super::{eligibility, exclusion, release, replica_set};
-use crate::coord::{CasError, Claim, ClaimExtension, ClaimState, OnLoss, Revision};
+use crate::coord::{CasError, Claim, ClaimState, OnLoss, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::io::{Action, RecoveryTerms, YieldCause};
 use crate::ring::machine::state::{ClaimChange, MachineState, PartitionPhase};
@@ -71,8 +71,8 @@ pub(crate) fn handle_result(
 
     let replicas = replica_set::owner_first(state, in_sync.into_iter().filter(is_listed));
     let eligible = eligibility::for_set(state, partition, &replicas);
-    let claim = Claim { replicas, state: ClaimState::Held, ..seen.record.clone() };
-    let change = ClaimChange { eligible, ..ClaimChange::new(expected, claim, state.now) };
+    let claim = Claim { state: ClaimState::Held, ..seen.record.with_set(replicas, eligible) };
+    let change = ClaimChange::new(expected, claim, state.now);
 
     if let PartitionPhase::Recovering { held_claim, .. } = &mut state.slots[partition.index()].phase {
         *held_claim = Some(Box::new(change));
@@ -154,7 +154,7 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > revision
     {
-        let is_own = held_claim.as_ref().is_some_and(|held_claim| held_claim.claim == seen.record);
+        let is_own = held_claim.as_ref().is_some_and(|held_claim| held_claim.claim.has_same_ownership(&seen.record));
         let revision = seen.revision;
 
         if !is_own {
@@ -192,7 +192,6 @@ pub(super) fn cas_done(state: &mut MachineState, partition: PartitionId, result:
 
     if let Ok(revision) = result {
         let claim = held_claim.claim.clone();
-        let extension = ClaimExtension::with_eligible(held_claim.eligible.clone());
-        state.view.apply_claim(partition, *revision, claim, extension);
+        state.view.apply_claim(partition, *revision, claim);
     }
 }

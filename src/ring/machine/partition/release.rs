@@ -3,7 +3,7 @@
 //! Each ends in [`become_non_owner`]. A lost partition is taken out of service before the service is notified.
 
 use super::{eligibility, exclusion, keeper, probation, replica_set};
-use crate::coord::{Claim, ClaimExtension, ClaimState, Key, Record, Revision};
+use crate::coord::{Claim, ClaimState, Key, Record, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::io::Action;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, ReplicaSetState};
@@ -81,19 +81,17 @@ pub(super) fn release_listing(
     let Some(me) = state.id() else { return };
 
     let generation = state.identity.generation;
-    let claim = Claim { generation, epoch, owner: me, replicas, state: ClaimState::Released };
+    let claim =
+        Claim { generation, epoch, owner: me, replicas, state: ClaimState::Released, eligible, last_write: None };
     state.actions.push(Action::Park { partition, epoch });
     state.actions.push(Action::Revoke { partition });
-    state.set_phase(
-        partition,
-        PartitionPhase::Releasing { op: None, expected: revision, claim, eligible, retry_at: state.now },
-    );
+    state.set_phase(partition, PartitionPhase::Releasing { op: None, expected: revision, claim, retry_at: state.now });
     advance(state, partition);
 }
 
 /// Finishes the release once a later revision of the claim is seen, or sends it when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
-    let PartitionPhase::Releasing { op, expected, claim, eligible, retry_at } = &state.slot(partition).phase else {
+    let PartitionPhase::Releasing { op, expected, claim, retry_at } = &state.slot(partition).phase else {
         return;
     };
 
@@ -110,7 +108,6 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
 
     let expected = *expected;
     let record = Record::Own(claim.clone());
-    let eligible = eligible.clone();
     let new_op = state.next_op();
     let timeout = state.timing.lease / 2;
 
@@ -120,26 +117,16 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
 
     state.slots.write_sent(new_op, partition);
     let key = Key::Own(partition);
-    state.actions.push(Action::Cas {
-        op: new_op,
-        key,
-        expected,
-        record,
-        eligible,
-        heartbeat: false,
-        subscribe: None,
-        timeout,
-    });
+    state.actions.push(Action::Cas { op: new_op, key, expected, record, heartbeat: false, subscribe: None, timeout });
 }
 
 pub(super) fn finish_release(state: &mut MachineState, partition: PartitionId, revision: Revision) {
-    let PartitionPhase::Releasing { claim, eligible, .. } = state.slots.set_phase(partition, PartitionPhase::NotOwned)
-    else {
+    let PartitionPhase::Releasing { claim, .. } = state.slots.set_phase(partition, PartitionPhase::NotOwned) else {
         return;
     };
 
     let epoch = claim.epoch;
-    state.view.apply_claim(partition, revision, claim, ClaimExtension::with_eligible(eligible));
+    state.view.apply_claim(partition, revision, claim);
     state.emit_route(partition);
     state.emit(Event::Released { partition, epoch, why: Release::Handoff });
     become_non_owner(state, partition);

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use super::successor::{self, Successor};
 use super::{eligibility, removal};
-use crate::coord::{CasError, Claim, ClaimExtension, MemberState, Revision, RingConfig};
+use crate::coord::{CasError, Claim, MemberState, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Action, CopySet};
 use crate::ring::machine::pacing;
@@ -215,8 +215,8 @@ pub(super) fn begin_change(
     let added = replicas.iter().filter(|id| waits_for_added && !seen.record.replicas.contains(id));
     let lagging_members = added.cloned().collect();
     let eligible = eligibility::for_set(state, partition, &replicas);
-    let claim = Claim { replicas, ..seen.record.clone() };
-    let change = ClaimChange { lagging_members, eligible, ..ClaimChange::new(expected, claim, state.now) };
+    let claim = seen.record.with_set(replicas, eligible);
+    let change = ClaimChange { lagging_members, ..ClaimChange::new(expected, claim, state.now) };
 
     state.slots[partition.index()].replication.change = Some(change);
     publish(state, partition);
@@ -273,8 +273,7 @@ pub(super) fn change_done(state: &mut MachineState, partition: PartitionId, resu
     match result {
         Ok(revision) => {
             let claim = change.claim.clone();
-            let extension = ClaimExtension::with_eligible(change.eligible.clone());
-            state.view.apply_claim(partition, *revision, claim, extension);
+            state.view.apply_claim(partition, *revision, claim);
         }
         Err(_) if !guard::holds(Guard::UnsettledSet) => replication.change = None,
         Err(_) => {}

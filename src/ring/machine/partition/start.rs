@@ -3,7 +3,7 @@
 //! If the claim lists a keeper, it is first rewritten without it. Requests stay parked until that write is settled.
 
 use super::{keeper, probation, release, replica_set};
-use crate::coord::{CasError, Claim, Key, Record, Revision};
+use crate::coord::{CasError, Key, Record, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::io::Action;
 use crate::ring::machine::state::{ClaimChange, MachineState, PartitionPhase};
@@ -27,7 +27,7 @@ pub(super) fn finish(
         _ => return serve(state, partition, epoch, revision, origin),
     };
 
-    let claim = Claim { replicas: vec![seen.record.owner.clone()], ..seen.record.clone() };
+    let claim = seen.record.with_set(vec![seen.record.owner.clone()], Vec::new());
     let change = Box::new(ClaimChange::new(revision, claim, state.now));
     state.set_phase(partition, PartitionPhase::Confirming { change, origin });
 }
@@ -39,7 +39,7 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > change.expected
     {
-        let is_own = seen.record == change.claim;
+        let is_own = seen.record.has_same_ownership(&change.claim);
         let epoch = change.claim.epoch;
         let revision = seen.revision;
         let origin = *origin;

@@ -162,7 +162,7 @@ pub(super) fn consider_resuming(state: &mut MachineState, partition: PartitionId
 
 /// Returns `None` if another node holds the partition and is not gone.
 fn find_vacancy(state: &MachineState, partition: PartitionId, me: &NodeId) -> Option<Vacancy> {
-    let first_epoch = state.generation_start.first_epoch(state.identity.generation);
+    let first_epoch = state.first_epoch.unwrap_or_default().max(Epoch::first_of(state.identity.generation));
     let Some(seen) = state.view.claims.get(&partition) else {
         return Some(Vacancy { expected: Revision::NONE, epoch: first_epoch, origin: Origin::Initial });
     };

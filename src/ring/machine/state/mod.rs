@@ -15,14 +15,14 @@ mod stage;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::coord::{GenerationStart, LeaseState, Member, PlanRecord, Revision};
+use crate::coord::{LeaseState, Member, PlanRecord, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::{Action, OpId};
 use crate::ring::lease::{LeaseObserver, OwnLease};
 use crate::ring::settings::{Identity, Timing};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, NodeId, NodeName, PartitionId, Time};
+use crate::types::{Epoch, Incarnation, NodeId, NodeName, PartitionId, Time};
 
 pub(super) use coordination::{Absence, Coordination, CrashHistory, PlanInputs, PlanWrite};
 pub(super) use pacing::{Admission, Pacing};
@@ -38,7 +38,10 @@ pub(super) use stage::{Acquisition, Stage};
 pub(super) struct MachineState {
     pub(super) identity: Identity,
     pub(super) timing: Timing,
-    pub(super) generation_start: GenerationStart,
+    /// The epoch of each partition's first owner, if it is not the lowest of the generation.
+    pub(super) first_epoch: Option<Epoch>,
+    /// The longest lease that was known to be in use before this generation, or zero.
+    pub(super) previous_lease: Duration,
     pub(super) now: Time,
     pub(super) view: View,
     /// The watch on the ring's records other than leases has delivered its snapshot.
@@ -100,7 +103,8 @@ impl MachineState {
         Self {
             identity,
             timing,
-            generation_start: GenerationStart::default(),
+            first_epoch: None,
+            previous_lease: Duration::ZERO,
             now,
             view: View::default(),
             ring_seen: false,

@@ -32,7 +32,7 @@ pub(crate) enum PartitionPhase {
     /// A handoff is in progress.
     Moving(Handoff),
     /// The claim is being written as released, with no successor.
-    Releasing { op: Option<OpId>, expected: Revision, claim: Claim, eligible: Vec<NodeId>, retry_at: Time },
+    Releasing { op: Option<OpId>, expected: Revision, claim: Claim, retry_at: Time },
     /// Lost while `on_own` is running. `on_release` must wait for it.
     LostWhileStarting { hook: RunningHook, epoch: Epoch },
     /// The partition is lost and `on_release` is running: for the loss, or for a handoff that the loss interrupted.
@@ -45,7 +45,6 @@ pub(crate) struct Claiming {
     pub(crate) op: Option<OpId>,
     pub(crate) expected: Revision,
     pub(crate) claim: Claim,
-    pub(crate) eligible: Vec<NodeId>,
     /// The terms of the takeover that follows a recovering claim.
     pub(crate) terms: Option<RecoveryTerms>,
     pub(crate) origin: Origin,

@@ -68,7 +68,6 @@ pub(crate) struct ClaimChange {
     pub(crate) op: Option<OpId>,
     pub(crate) expected: Revision,
     pub(crate) claim: Claim,
-    pub(crate) eligible: Vec<NodeId>,
     pub(crate) retry_at: Time,
     /// Added members that still lack writes from before they were added. The change is not sent until this is empty.
     pub(crate) lagging_members: BTreeSet<NodeId>,
@@ -79,15 +78,7 @@ pub(crate) struct ClaimChange {
 impl ClaimChange {
     /// A change that replaces the claim at revision `expected`, due immediately.
     pub(crate) fn new(expected: Revision, claim: Claim, now: Time) -> Self {
-        Self {
-            op: None,
-            expected,
-            claim,
-            eligible: Vec::new(),
-            retry_at: now,
-            lagging_members: BTreeSet::new(),
-            replicate_op: None,
-        }
+        Self { op: None, expected, claim, retry_at: now, lagging_members: BTreeSet::new(), replicate_op: None }
     }
 
     /// The compare-and-set action for this change.
@@ -97,7 +88,6 @@ impl ClaimChange {
             key: Key::Own(partition),
             expected: self.expected,
             record: Record::Own(self.claim.clone()),
-            eligible: self.eligible.clone(),
             heartbeat: false,
             subscribe: None,
             timeout,

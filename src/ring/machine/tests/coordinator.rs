@@ -49,7 +49,7 @@ fn expiry(harness: &Harness) -> u64 {
 fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves() {
     let mut harness = Harness::new(64);
     assert!(harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] }).is_empty());
-    assert_eq!(harness.feed(Input::ring_snapshot(vec![])), ["cas lease.n1@0 #1 beat 0 Live"]);
+    assert_eq!(harness.feed(Input::RingSnapshot(vec![])), ["cas lease.n1@0 #1 beat 0 Live"]);
 
     let held = harness.ack_after_watch("lease.n1");
     let gate = format!("gate until {}", LEASE_MS * 3 / 4);
@@ -76,7 +76,7 @@ fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves()
     let updates = updates.into_iter().filter(|pending| matches!(pending.key, Key::Own(_)));
     let updates = updates.map(|pending| (pending.key, pending.record)).collect::<Vec<_>>();
     let updates = updates.into_iter().map(|record| harness.put(record)).collect();
-    let started = harness.feed(Input::ring_snapshot(updates));
+    let started = harness.feed(Input::RingSnapshot(updates));
     assert_eq!(started.len(), 1, "claims from one step share a hook call");
     assert!(started[0].starts_with("on_own 0:e1 1:e1") && started[0].ends_with("Initial"));
 
@@ -365,7 +365,7 @@ fn a_reconnect_restarts_the_wait_for_a_missing_lease() {
 fn nobody_is_planned_before_all_leases_were_seen() {
     let mut harness = Harness::new(1);
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    harness.feed(Input::ring_snapshot(vec![]));
+    harness.feed(Input::RingSnapshot(vec![]));
     harness.ack_after_watch("lease.n1");
     harness.ack_after_watch("member.n1");
 

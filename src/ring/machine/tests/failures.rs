@@ -80,7 +80,7 @@ fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
 fn listing(owner: &str, epoch: u64, state: ClaimState, listed: &[&str]) -> (Key, Record) {
     let owner = id(owner, 1);
     let replicas = listed.iter().map(|node| id(node, 1)).collect();
-    let claim = Claim { generation: Generation::new(1), epoch: Epoch::new(epoch), owner, replicas, state };
+    let claim = Claim::new(Generation::new(1), Epoch::new(epoch), owner, replicas, state);
 
     (Key::Own(PartitionId::new(0)), Record::Own(claim))
 }

@@ -32,7 +32,7 @@ fn rejoined_lease(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
 fn join_generation(harness: &mut Harness, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record)>) {
     let claims = claims.into_iter().map(|claim| harness.put(claim)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    harness.feed(Input::ring_snapshot(claims));
+    harness.feed(Input::RingSnapshot(claims));
     harness.wake_at(LEASE_MS);
     harness.ack_after_watch("lease.n1");
 

@@ -285,7 +285,7 @@ fn the_first_snapshot_is_one_unit() {
     let records =
         [member("n2", 1, 1), claim(0, id("n3", 1), 2, HELD), plan(9, &[(id("n2", 1), 1), (id("n1", 1), 4)], &[], "n1")];
     let updates = records.into_iter().map(|record| harness.put(record)).collect();
-    assert_eq!(harness.feed(Input::ring_snapshot(updates)), ["cas lease.n1@0 #1 beat 0 Live"]);
+    assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["cas lease.n1@0 #1 beat 0 Live"]);
 
     let first = harness.ack_after_watch("lease.n1");
     assert!(!first.iter().any(|action| action.contains("own.0")), "{first:?}");
@@ -331,7 +331,7 @@ fn a_failed_batch_is_retried_one_by_one_and_only_the_failures_are_released() {
 
     // One snapshot delivers both claims in the same step.
     let updates = [first, second].into_iter().map(|pending| harness.put((pending.key, pending.record))).collect();
-    assert_eq!(harness.feed(Input::ring_snapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
+    assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
     assert_eq!(harness.hook(Err("one of them")), ["on_own 0:e1 Initial", "on_own 1:e1 Initial"]);
     assert_eq!(harness.hook(Ok(())), ["serve 0 e1"]);
     assert_eq!(harness.hook(Err("this one"))[..2], ["park 1 e1", "revoke 1"]);

@@ -33,7 +33,6 @@ pub(super) struct PendingWrite {
     pub(super) op: OpId,
     pub(super) key: Key,
     pub(super) record: Record,
-    pub(super) eligible: Vec<NodeId>,
 }
 
 /// The machine of node `n1` and its outstanding operations.
@@ -112,7 +111,7 @@ pub(super) fn member(node: &str, start: u64, since: u64) -> (Key, Record) {
 
 pub(super) fn claim(partition: u16, owner: NodeId, epoch: u64, state: ClaimState) -> (Key, Record) {
     let replicas = if state == ClaimState::Released { Vec::new() } else { vec![owner.clone()] };
-    let claim = Claim { generation: Generation::new(1), epoch: Epoch::new(epoch), owner, replicas, state };
+    let claim = Claim::new(Generation::new(1), Epoch::new(epoch), owner, replicas, state);
     (Key::Own(PartitionId::new(partition)), Record::Own(claim))
 }
 
@@ -224,7 +223,7 @@ impl Harness {
         let own = leases.iter().filter(|update| update.key == Key::Lease(name("n1"))).cloned().collect();
 
         self.feed(Input::LeaseSnapshot { all: false, leases: own });
-        self.feed(Input::ring_snapshot(ring));
+        self.feed(Input::RingSnapshot(ring));
         self.ack_after_watch("lease.n1");
         self.feed(Input::LeaseSnapshot { all: true, leases });
         self.ack_after_watch("member.n1");
@@ -254,7 +253,7 @@ impl Harness {
 
     pub(super) fn see_at(&mut self, update: Update) -> Vec<String> {
         let lease = matches!(update.key, Key::Lease(_));
-        self.feed(if lease { Input::LeaseChange(update) } else { Input::RingChange(update.into()) })
+        self.feed(if lease { Input::LeaseChange(update) } else { Input::RingChange(update) })
     }
 
     fn take_pending(&mut self, key: &str) -> PendingWrite {
@@ -342,10 +341,10 @@ impl Harness {
 
     fn record_action(&mut self, action: Action) -> Option<String> {
         Some(match action {
-            Action::Cas { op, key, expected, record, eligible, subscribe, .. } => {
+            Action::Cas { op, key, expected, record, subscribe, .. } => {
                 let subscribe = if subscribe.is_some() { " +subscribe" } else { "" };
                 let text = format!("cas {}@{} {}{subscribe}", key.text(), expected.0, brief(&record));
-                self.pending.push(PendingWrite { op, key, record, eligible });
+                self.pending.push(PendingWrite { op, key, record });
 
                 text
             }

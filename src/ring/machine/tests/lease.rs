@@ -28,7 +28,7 @@ fn serving() -> Harness {
 #[test]
 fn a_creation_that_may_have_landed_earlier_counts_from_the_first_one_sent() {
     let mut harness = seeking(vec![]);
-    harness.feed(Input::ring_snapshot(vec![]));
+    harness.feed(Input::RingSnapshot(vec![]));
 
     for ms in [HEARTBEAT_MS, 2 * HEARTBEAT_MS] {
         harness.now_ms = ms;
@@ -46,7 +46,7 @@ fn a_creation_that_may_have_landed_earlier_counts_from_the_first_one_sent() {
 #[test]
 fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
     let mut harness = seeking(vec![]);
-    harness.feed(Input::ring_snapshot(vec![]));
+    harness.feed(Input::RingSnapshot(vec![]));
     harness.now_ms = 2 * LEASE_MS;
 
     let actions = harness.ack_after("lease.n1", lease("n1", 1, 0, LeaseState::Evicted));
@@ -57,7 +57,7 @@ fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
 #[test]
 fn a_lost_creation_is_retried_after_a_spurious_conflict() {
     let mut harness = seeking(vec![]);
-    harness.feed(Input::ring_snapshot(vec![]));
+    harness.feed(Input::RingSnapshot(vec![]));
     harness.now_ms = HEARTBEAT_MS;
     assert_eq!(harness.fail("lease.n1", no_response()), ["cas lease.n1@0 #1 beat 0 Live"]);
     assert!(harness.fail("lease.n1", CasError::Conflict).is_empty());
@@ -69,7 +69,7 @@ fn a_lost_creation_is_retried_after_a_spurious_conflict() {
 fn a_rejected_creation_is_retried_after_a_delay_or_on_a_newer_revision() {
     let mut harness = seeking(vec![lease("n1", 1, 3, LeaseState::Left)]);
     let seen = harness.last_revision;
-    let sent = harness.feed(Input::ring_snapshot(vec![]));
+    let sent = harness.feed(Input::RingSnapshot(vec![]));
     assert_eq!(sent, [format!("cas lease.n1@{seen} #2 beat 0 Live")]);
     assert_eq!(harness.fail("lease.n1", CasError::Conflict), [""; 0]);
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4 - 1), [""; 0]);
@@ -94,7 +94,7 @@ fn after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_clos
 
     // After a rollback, the previous generation's plan is still in the store.
     let previous_plan = harness.put(planned_in(1));
-    assert_eq!(harness.feed(Input::ring_snapshot(vec![previous_plan])), [""; 0]);
+    assert_eq!(harness.feed(Input::RingSnapshot(vec![previous_plan])), [""; 0]);
     assert_eq!(harness.wake_at(LEASE_MS - 1), [""; 0]);
     assert_eq!(harness.machine.next_wake().unwrap().as_nanos() / 1_000_000, LEASE_MS);
     assert_eq!(harness.wake_at(LEASE_MS), ["cas lease.n1@0 #4294967297 beat 0 Live"]);
@@ -106,14 +106,14 @@ fn a_joining_node_does_not_wait_if_the_generation_has_a_plan() {
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
 
     let current = harness.put(planned_in(2));
-    assert_eq!(harness.feed(Input::ring_snapshot(vec![current])), ["cas lease.n1@0 #4294967297 beat 0 Live"]);
+    assert_eq!(harness.feed(Input::RingSnapshot(vec![current])), ["cas lease.n1@0 #4294967297 beat 0 Live"]);
 }
 
 #[test]
 fn an_unsent_write_is_retried_after_a_delay() {
     let not_sent = || CasError::NotSent("not connected".to_owned());
     let mut harness = seeking(vec![]);
-    harness.feed(Input::ring_snapshot(vec![]));
+    harness.feed(Input::RingSnapshot(vec![]));
     assert!(harness.fail("lease.n1", not_sent()).is_empty());
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
 
@@ -127,7 +127,7 @@ fn an_unsent_write_is_retried_after_a_delay() {
 #[test]
 fn a_write_that_fails_immediately_without_a_response_is_retried_after_a_delay() {
     let mut harness = seeking(vec![]);
-    harness.feed(Input::ring_snapshot(vec![]));
+    harness.feed(Input::RingSnapshot(vec![]));
     assert!(harness.fail("lease.n1", no_response()).is_empty());
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
 
@@ -231,7 +231,7 @@ fn heartbeats_stop_half_a_lease_after_the_data_connection_is_lost() {
 #[test]
 fn a_name_whose_lease_is_renewed_twice_is_rejected_as_in_use() {
     let mut harness = seeking(vec![lease("n1", 4, 7, LeaseState::Live)]);
-    assert!(harness.feed(Input::ring_snapshot(vec![])).is_empty());
+    assert!(harness.feed(Input::RingSnapshot(vec![])).is_empty());
     assert!(harness.see(lease("n1", 4, 8, LeaseState::Live)).is_empty(), "one renewal may have been in flight");
 
     let rejected = harness.see(lease("n1", 4, 9, LeaseState::Live));
@@ -244,7 +244,7 @@ fn a_name_that_is_not_renewed_is_taken_after_a_full_lease_whatever_else_is_seen(
     let ring: Vec<_> =
         [member("n2", 1, 1), member("n3", 1, 2), claim(0, id("n2", 1), 1, ClaimState::Held)].into_iter().collect();
     let ring = ring.into_iter().map(|record| harness.put(record)).collect();
-    assert!(harness.feed(Input::ring_snapshot(ring)).is_empty());
+    assert!(harness.feed(Input::RingSnapshot(ring)).is_empty());
     assert!(harness.see(plan(1, &[(id("n2", 1), 1)], &[], "n2")).is_empty());
     assert!(harness.wake_at(LEASE_MS - 1).is_empty());
     assert_eq!(harness.wake_at(LEASE_MS), ["cas lease.n1@1 #5 beat 0 Live"]);
@@ -254,14 +254,14 @@ fn a_name_that_is_not_renewed_is_taken_after_a_full_lease_whatever_else_is_seen(
 fn a_dead_name_is_taken_at_once_where_its_lease_says_so() {
     for state in [LeaseState::Left, LeaseState::Evicted] {
         let mut harness = seeking(vec![lease("n1", 4, 7, state)]);
-        assert_eq!(harness.feed(Input::ring_snapshot(vec![])), ["cas lease.n1@1 #5 beat 0 Live"]);
+        assert_eq!(harness.feed(Input::RingSnapshot(vec![])), ["cas lease.n1@1 #5 beat 0 Live"]);
     }
 }
 
 #[test]
 fn a_name_is_not_taken_while_disconnected_and_the_wait_restarts_on_reconnect() {
     let mut harness = seeking(vec![lease("n1", 4, 7, LeaseState::Live)]);
-    harness.feed(Input::ring_snapshot(vec![]));
+    harness.feed(Input::RingSnapshot(vec![]));
     harness.feed(Input::Connection(false));
     assert!(harness.wake_at(2 * LEASE_MS).is_empty());
     assert!(harness.feed(Input::Connection(true)).is_empty());

@@ -8,8 +8,7 @@ use uuid::Uuid;
 use super::harness::{Harness, LEASE_MS, PendingWrite, member, name};
 use super::replica_set::{HELD, claim, planned};
 use crate::coord::{
-    ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, LeaseState, Member, MemberFacts, MemberState, OnLoss,
-    Record, RingConfig,
+    Claim, ClaimState, Key, Lease, LeaseState, Member, MemberFacts, MemberState, OnLoss, Record, RingConfig,
 };
 use crate::ring::io::{Input, YieldCause};
 use crate::ring::machine::generation::restore;
@@ -71,18 +70,20 @@ fn coordinator_lease(beat: u64) -> (Key, Record) {
 }
 
 /// All replicas have stopped, and only this node is back. No plan has been seen yet.
-fn alone(set: &[NodeId], state: ClaimState, extension: ClaimExtension) -> Harness {
+fn alone(set: &[NodeId], state: ClaimState, change: impl FnOnce(&mut Claim)) -> Harness {
     let members = [node(9, 1), node(2, 0), node(3, 0)].map(|id| member_of(&id, |_| ()));
     let records = [&[coordinator_lease(1)], &members[..]].concat();
     let mut harness = Harness::announcing(VERSION, me().incarnation.id, records);
 
-    let update = harness.put(claim(3, set, state));
-    harness.feed(Input::RingChange(ExtendedUpdate { update, extension }));
+    let (key, Record::Own(mut record)) = claim(3, set, state) else { panic!("a claim") };
+    change(&mut record);
+
+    harness.see((key, Record::Own(record)));
     harness
 }
 
 fn after_crash_of_all(on_loss: OnLoss) -> Harness {
-    let mut harness = alone(&[node(2, 0), node(1, 0), node(3, 0)], HELD, ClaimExtension::default());
+    let mut harness = alone(&[node(2, 0), node(1, 0), node(3, 0)], HELD, |_| ());
     see_plan(&mut harness, &[], config(Consistency::Quorum, on_loss));
 
     harness
@@ -101,11 +102,11 @@ fn pending_claim(harness: &Harness) -> Option<&PendingWrite> {
 
 /// The set and the eligible nodes of the claim that is being written.
 fn written(harness: &Harness) -> (Vec<NodeId>, Vec<NodeId>) {
-    let Some(PendingWrite { record: Record::Own(claim), eligible, .. }) = pending_claim(harness) else {
+    let Some(PendingWrite { record: Record::Own(claim), .. }) = pending_claim(harness) else {
         panic!("no claim is being written");
     };
 
-    (claim.replicas.clone(), eligible.clone())
+    (claim.replicas.clone(), claim.eligible.clone())
 }
 
 fn waiting_for(nodes: &[&str], remaining: Option<Duration>) -> Option<PartitionWait> {
@@ -180,8 +181,10 @@ fn only_files_that_end_with_the_last_write_need_no_second_node() {
     let version = |sequence| Version { epoch: Epoch::new(3), sequence };
 
     for (sequence, is_claimed) in [(6, false), (7, true)] {
-        let extension = ClaimExtension { eligible: vec![node(2, 0)], last_write: Some(version(7)) };
-        let mut harness = alone(&[node(1, 0)], ClaimState::Released, extension);
+        let mut harness = alone(&[node(1, 0)], ClaimState::Released, |claim| {
+            claim.eligible = vec![node(2, 0)];
+            claim.last_write = Some(version(7));
+        });
 
         harness.machine.state.restoring.versions.insert(PARTITION, version(sequence));
         see_plan(&mut harness, &[], config(Consistency::Quorum, OnLoss::Wait));
@@ -193,8 +196,10 @@ fn only_files_that_end_with_the_last_write_need_no_second_node() {
 #[test]
 fn a_rebooted_node_with_the_last_write_waits_while_it_is_alone() {
     let last_write = Version { epoch: Epoch::new(3), sequence: 7 };
-    let extension = ClaimExtension { eligible: vec![node(2, 0)], last_write: Some(last_write) };
-    let mut harness = alone(&[node(1, 0)], ClaimState::Released, extension);
+    let mut harness = alone(&[node(1, 0)], ClaimState::Released, |claim| {
+        claim.eligible = vec![node(2, 0)];
+        claim.last_write = Some(last_write);
+    });
 
     harness.machine.state.restoring.versions.insert(PARTITION, last_write);
     harness.machine.state.restoring.rebooted.insert(PARTITION);
@@ -216,7 +221,7 @@ fn no_second_node_is_awaited_at_eventual() {
 
 #[test]
 fn a_successor_that_is_outranked_stays_listed_and_does_not_claim_again() {
-    let mut harness = alone(&[node(1, 0)], HELD, ClaimExtension::with_eligible(vec![node(2, 0)]));
+    let mut harness = alone(&[node(1, 0)], HELD, |claim| claim.eligible = vec![node(2, 0)]);
     see_plan(&mut harness, &[node(2, 1)], config(Consistency::Quorum, OnLoss::Wait));
     harness.ack("own.0");
 

@@ -124,14 +124,14 @@ fn unowned_partitions_go_first_then_missing_replicas_then_balance() {
         let epoch = Epoch::new(1);
         let owner = replicas[0].clone();
 
-        (Key::Own(PartitionId::new(partition)), Record::Own(Claim { generation, epoch, owner, replicas, state }))
+        (Key::Own(PartitionId::new(partition)), Record::Own(Claim::new(generation, epoch, owner, replicas, state)))
     };
 
     let mut records: Vec<_> = (0..6).map(|partition| claim(partition, &["n1", "n4"], ClaimState::Held)).collect();
     records.extend([claim(11, &["n3", "n1"], ClaimState::Held), large_plan(2, "n1,n3", true)]);
 
     let updates = records.into_iter().map(|record| harness.put(record)).collect();
-    harness.feed(Input::ring_snapshot(updates));
+    harness.feed(Input::RingSnapshot(updates));
     harness.hook(Ok(()));
     assert_eq!(with_learners(&harness), [0, 1, 2, 3, 6, 7, 8, 9], "missing replicas do not wait for moves");
 

@@ -40,7 +40,7 @@ pub(super) fn claim(epoch: u64, set: &[NodeId], state: ClaimState) -> (Key, Reco
     let epoch = Epoch::new(epoch);
     let owner = set[0].clone();
 
-    (Key::Own(PARTITION), Record::Own(Claim { generation, epoch, owner, replicas: set.to_vec(), state }))
+    (Key::Own(PARTITION), Record::Own(Claim::new(generation, epoch, owner, set.to_vec(), state)))
 }
 
 /// A ring of `n2`, `n3`, `n1` with this claim (at revision 5) and plan.

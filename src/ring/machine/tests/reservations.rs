@@ -82,7 +82,7 @@ fn apply_plan(harness: &mut Harness) {
         let generation = Generation::new(1);
         let epoch = Epoch::new(harness.last_revision);
         let owner = replicas[0].clone();
-        let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
+        let claim = Claim::new(generation, epoch, owner, replicas, ClaimState::Held);
 
         harness.see((Key::Own(PartitionId::new(partition)), Record::Own(claim)));
     }

@@ -21,7 +21,7 @@ fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Ha
     before.machine.state.identity.generation = Generation::new(1);
 
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
-    before.feed(Input::ring_snapshot(seen));
+    before.feed(Input::RingSnapshot(seen));
 
     let mut harness = Harness::after_reset_with_replicas(None);
     harness.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
@@ -29,7 +29,7 @@ fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Ha
 
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    harness.feed(Input::ring_snapshot(stored));
+    harness.feed(Input::RingSnapshot(stored));
 
     let actions = harness.wake_at(LEASE_MS / 2);
     (harness, actions)
@@ -100,7 +100,7 @@ fn config(on_loss: OnLoss) -> (Key, Record) {
 fn meta() -> (Key, Record) {
     let generation = Generation::new(2);
     let partitions = PartitionCount::new(1).unwrap();
-    (Key::Meta, Record::Meta(Meta { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::default() }))
+    (Key::Meta, Record::Meta(Meta::new(Uuid::nil(), generation, partitions, KeyHash::default())))
 }
 
 #[test]

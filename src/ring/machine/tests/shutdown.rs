@@ -169,7 +169,7 @@ fn a_hook_that_meets_its_limit_costs_the_node_its_lease_and_is_reported_once() {
     harness.join(records);
     let [first, second] = [harness.pending[0].clone(), harness.pending[1].clone()];
     let updates = [first, second].into_iter().map(|pending| harness.put((pending.key, pending.record))).collect();
-    assert_eq!(harness.feed(Input::ring_snapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
+    assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
 
     let began = harness.now_ms;
     harness.heartbeat_until(began + 4999);

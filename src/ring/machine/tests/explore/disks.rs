@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use super::coverage::{CoverageEvent, Tally};
 use super::state::{InFlightWrite, State};
-use crate::coord::{ClaimState, Key, Record};
+use crate::coord::{Claim, ClaimState, Key, Record};
 use crate::ring::io::{Input, RecoveryTerms, YieldCause};
 use crate::ring::machine::tests::invariants::{Checked, GroundTruth};
 use crate::types::{Epoch, NodeId, PartitionId};
 
-fn count_names(members: &[NodeId], eligible: &[NodeId]) -> usize {
-    BTreeSet::from_iter(members.iter().chain(eligible).map(|id| &id.node)).len()
+fn count_names(claim: &Claim) -> usize {
+    BTreeSet::from_iter(claim.replicas.iter().chain(&claim.eligible).map(|id| &id.node)).len()
 }
 
 impl State {
@@ -23,10 +23,9 @@ impl State {
         }
 
         let kv = self.kv.make_mut();
-        let eligible_before = kv.eligible.insert(*partition, write.eligible.clone()).unwrap_or_default();
-        let count_before = kv.claim(*partition).map_or(0, |before| count_names(&before.replicas, &eligible_before));
+        let count_before = kv.claim(*partition).map_or(0, count_names);
 
-        if count_before >= 2 && count_names(&claim.replicas, &write.eligible) < 2 {
+        if count_before >= 2 && count_names(claim) < 2 {
             return Err(format!("partition {partition} depends on one disk: {claim:?}"));
         }
 
@@ -34,7 +33,7 @@ impl State {
             kv.former_members.extend(claim.replicas.iter().map(|id| (*partition, id.clone())));
         }
 
-        if !write.eligible.is_empty() {
+        if !claim.eligible.is_empty() {
             tally.count(CoverageEvent::LeftEligible);
         }
 

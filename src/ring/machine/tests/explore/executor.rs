@@ -30,18 +30,7 @@ impl State {
 
         let session = self.nodes[process].session;
         let by = self.delivery_deadline();
-        InFlightWrite {
-            process,
-            session,
-            op,
-            key,
-            expected,
-            record,
-            eligible: Vec::new(),
-            by,
-            deadline: self.now + timeout,
-            stray: false,
-        }
+        InFlightWrite { process, session, op, key, expected, record, by, deadline: self.now + timeout, stray: false }
     }
 
     /// Stores and acknowledges a plain renewal at once; see `tick`. Returns the update for its watchers.
@@ -113,9 +102,9 @@ impl State {
 
     fn execute_action(&mut self, index: usize, action: Action, tally: &mut Tally) -> Checked {
         match action {
-            Action::Cas { op, key, expected, record, eligible, timeout, .. } => {
+            Action::Cas { op, key, expected, record, timeout, .. } => {
                 let renews = self.is_plain_renewal(index, &key, expected, &record);
-                let write = InFlightWrite { eligible, ..self.new_write(index, op, key, expected, record, timeout) };
+                let write = self.new_write(index, op, key, expected, record, timeout);
 
                 if renews {
                     let update = self.complete_renewal(write, tally)?;
@@ -304,7 +293,7 @@ impl State {
 
         for index in 0..self.nodes.len() {
             if self.nodes[index].machine.is_some() {
-                self.watch(index, SimWatchItem::RingChange(self.kv.extend(update.clone())));
+                self.watch(index, SimWatchItem::RingChange(update.clone()));
             }
         }
 

@@ -162,7 +162,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         // These matter only in later generations, which the model does not have.
         started_at: _,
         restoring: _,
-        generation_start: _,
+        first_epoch: _,
+        previous_lease: _,
         generation_wait_reported: _,
         store_revision: _,
         last_op: _,
@@ -216,8 +217,7 @@ impl Digestible for Node {
 impl Digestible for Kv {
     fn digest(&self) -> PartDigest {
         let body = recorded(|words| {
-            (&self.records, &self.eligible, &self.former_members, &self.leases_written, self.lease_write_counts.len())
-                .hash(words)
+            (&self.records, &self.former_members, &self.leases_written, self.lease_write_counts.len()).hash(words)
         });
         PartDigest { body, set: Vec::new() }
     }
@@ -230,9 +230,9 @@ impl Digestible for Checker {
 }
 
 fn digest_write(write: &InFlightWrite) -> Words {
-    let InFlightWrite { process, session, op, key, expected, record, eligible, by, deadline, stray } = write;
+    let InFlightWrite { process, session, op, key, expected, record, by, deadline, stray } = write;
     recorded(|words| {
-        (process, session, op, key, expected, record, eligible, stray).hash(words);
+        (process, session, op, key, expected, record, stray).hash(words);
 
         if !stray {
             words.write_u64(retagged(*by, DEADLINES));

@@ -12,8 +12,8 @@ use super::coverage::Tally;
 use super::fingerprint::{self, EPOCHS, LEASES, OPS, REVISIONS, TIMES, VERSIONS};
 use super::shared_part::SharedPart;
 use crate::coord::{
-    CasError, Claim, ClaimExtension, ClaimState, ExtendedUpdate, Key, Lease, MemberFacts, OnLoss, PlanRecord, Record,
-    Revision, RingConfig, Update, WatchScope,
+    CasError, Claim, ClaimState, Key, Lease, MemberFacts, OnLoss, PlanRecord, Record, Revision, RingConfig, Update,
+    WatchScope,
 };
 use crate::ring::io::{Input, Offer, OpId, RecoveryTerms, RefillRequest};
 use crate::ring::machine::Machine;
@@ -89,14 +89,10 @@ pub(super) struct SimPartition {
 #[derive(Debug, Clone, Hash)]
 #[allow(clippy::large_enum_variant, reason = "few of them are alive at a time")]
 pub(super) enum SimWatchItem {
-    LeaseSnapshot {
-        all: bool,
-        updates: Vec<Update>,
-    },
+    LeaseSnapshot { all: bool, updates: Vec<Update> },
     LeaseChange(Update),
-    /// The ring's records, with the extensions of the claims.
-    RingSnapshot(Vec<ExtendedUpdate>),
-    RingChange(ExtendedUpdate),
+    RingSnapshot(Vec<Update>),
+    RingChange(Update),
 }
 
 /// An input in flight to a node, other than a watch item.
@@ -224,7 +220,6 @@ pub(super) struct InFlightWrite {
     pub(super) key: Key,
     pub(super) expected: Revision,
     pub(super) record: Record,
-    pub(super) eligible: Vec<NodeId>,
     /// The latest time of arrival at the store.
     pub(super) by: Time,
     /// When the writer times out.
@@ -238,7 +233,6 @@ pub(super) struct InFlightWrite {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Kv {
     pub(super) records: BTreeMap<Key, (Revision, Record)>,
-    pub(super) eligible: BTreeMap<PartitionId, Vec<NodeId>>,
     /// The incarnations that any held claim has named, in a scenario with disks.
     pub(super) former_members: BTreeSet<(PartitionId, NodeId)>,
     pub(super) leases_written: BTreeMap<NodeName, Time>,
@@ -307,13 +301,6 @@ impl Kv {
         revision
     }
 
-    /// Adds the extension that is stored with the record now.
-    pub(super) fn extend(&self, update: Update) -> ExtendedUpdate {
-        let eligible = if let Key::Own(partition) = update.key { self.eligible.get(&partition).cloned() } else { None };
-
-        ExtendedUpdate { update, extension: ClaimExtension::with_eligible(eligible.unwrap_or_default()) }
-    }
-
     pub(super) fn snapshot(&self, wanted: impl Fn(&Key) -> bool) -> Vec<Update> {
         let wanted = self.records.iter().filter(|(key, _)| wanted(key));
         wanted
@@ -367,8 +354,7 @@ fn initial_store(has_disks: bool) -> Kv {
 
     for partition in PARTITIONS.ids() {
         let epoch = Epoch::new(EPOCHS | u64::from(partition.get()) << 32);
-        let claim =
-            Claim { generation, epoch, owner: owner.clone(), replicas: Vec::new(), state: ClaimState::Released };
+        let claim = Claim::new(generation, epoch, owner.clone(), Vec::new(), ClaimState::Released);
         kv.put(&Key::Own(partition), &Record::Own(claim), Time::ZERO);
     }
 
@@ -468,7 +454,6 @@ impl State {
         node.machine = Some(machine);
 
         let updates = self.kv.snapshot(|key| !matches!(key, Key::Lease(_)));
-        let updates = updates.into_iter().map(|update| self.kv.extend(update)).collect();
         self.watch(index, SimWatchItem::RingSnapshot(updates));
         self.watch_leases(index, scope);
 

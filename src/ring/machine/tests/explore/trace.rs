@@ -14,7 +14,7 @@ fn watched(watched: &SimWatchItem) -> String {
         SimWatchItem::LeaseSnapshot { updates, .. } => format!("all of {} keys", updates.len()),
         SimWatchItem::RingSnapshot(updates) => format!("all of {} keys", updates.len()),
         SimWatchItem::LeaseChange(update) => change(update),
-        SimWatchItem::RingChange(extended) => change(&extended.update),
+        SimWatchItem::RingChange(update) => change(update),
     }
 }
 

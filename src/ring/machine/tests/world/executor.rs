@@ -78,7 +78,7 @@ impl World {
     fn trace_input(&mut self, process: usize, input: &Input) {
         if !matches!(input, Input::Wake | Input::Cas { .. } | Input::LeaseChange(_)) {
             self.trace(|| match input {
-                Input::RingChange(crate::coord::ExtendedUpdate { update, .. }) => {
+                Input::RingChange(update) => {
                     format!("p{} sees {} {}", process + 1, update.key.text(), super::store::brief(&update.record))
                 }
                 Input::RingSnapshot(updates) => format!("p{} sees the ring, {} keys", process + 1, updates.len()),

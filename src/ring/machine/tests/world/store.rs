@@ -245,7 +245,7 @@ impl World {
             return Ok(());
         }
 
-        let input = if lease { Input::LeaseChange(update) } else { Input::RingChange(update.into()) };
+        let input = if lease { Input::LeaseChange(update) } else { Input::RingChange(update) };
         self.deliver(process, session, input)
     }
 
@@ -261,7 +261,7 @@ impl World {
 
         watcher.ring_live = true;
         watcher.ring_floor = at;
-        self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::ring_snapshot(updates) });
+        self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::RingSnapshot(updates) });
     }
 
     /// Starts the lease watch.

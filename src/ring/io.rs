@@ -14,40 +14,37 @@ use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, Time};
 
 /// Correlates an action with the input that reports its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[doc(hidden)]
-pub struct OpId(pub u64);
+pub(crate) struct OpId(pub(crate) u64);
 
 /// An owner's request that the handoff target claim a partition. The target already has all of the owner's state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[doc(hidden)]
-pub struct Offer {
+pub(crate) struct Offer {
     /// The partition.
-    pub partition: PartitionId,
+    pub(crate) partition: PartitionId,
     /// The owner's epoch.
-    pub epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// The revision of the owner's claim, which the target's compare-and-set must expect.
-    pub revision: Revision,
+    pub(crate) revision: Revision,
     /// The current owner.
-    pub from: NodeId,
+    pub(crate) from: NodeId,
     /// The nodes with the state, for the target's claim to record: the in-sync set, or the target and an unreplicated
     /// owner, which keeps its state while the claim lists it. Empty if only the target will have the state.
-    pub replicas: Vec<NodeId>,
+    pub(crate) replicas: Vec<NodeId>,
 }
 
 /// The replica membership that a partition's owner must enforce. Sent in full whenever any part changes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[doc(hidden)]
-pub struct CopySet {
+pub(crate) struct CopySet {
     /// The recorded set, the owner first.
-    pub in_sync: Vec<NodeId>,
+    pub(crate) in_sync: Vec<NodeId>,
     /// The set being written to replace it. Until the outcome is known, every write must reach both sets.
-    pub pending: Option<Vec<NodeId>>,
+    pub(crate) pending: Option<Vec<NodeId>>,
     /// Replicas that are to catch up.
-    pub learners: Vec<NodeId>,
+    pub(crate) learners: Vec<NodeId>,
     /// The configured replication factor, against which consistency levels are evaluated.
-    pub factor: usize,
+    pub(crate) factor: usize,
     /// The default consistency level for requests.
-    pub consistency: Consistency,
+    pub(crate) consistency: Consistency,
 }
 
 /// An input to the state machine.
@@ -158,8 +155,7 @@ impl Input {
 
 /// How an incarnation ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[doc(hidden)]
-pub enum IncarnationOutcome {
+pub(crate) enum IncarnationOutcome {
     /// The node drained: it owns nothing and gave up its lease.
     Left,
     /// The drain timed out, and the lease was given up.

@@ -14,20 +14,19 @@ mod machine;
 mod metadata_backup;
 #[doc(hidden)]
 pub mod plan;
-mod report;
 mod settings;
+mod status;
 mod view;
 
 pub(crate) use congestion::CongestionWindow;
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use failure::{FailureKind, RESTORE_FAILED, SNAPSHOT_FAILED, StepFailure};
-pub use io::{CopySet, IncarnationOutcome, Offer, OpId};
-pub(crate) use io::{RecoveryTerms, RefillOutcome, RefillRequest, YieldCause};
-pub use machine::Machine;
-pub(crate) use machine::{ExpiredFailure, GcRound, Inheritance, StaleRecords};
-pub(crate) use metadata_backup::MetadataBackup;
-pub(crate) use report::PartitionWait;
-pub use report::{
-    CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,
+pub(crate) use io::{
+    CopySet, IncarnationOutcome, Offer, OpId, RecoveryTerms, RefillOutcome, RefillRequest, YieldCause,
 };
-pub use settings::{Identity, PreviousMembership, Timing};
+pub(crate) use machine::{ExpiredFailure, GcRound, Inheritance, Machine, StaleRecords};
+pub(crate) use metadata_backup::MetadataBackup;
+pub use settings::Timing;
+pub(crate) use settings::{Identity, PreviousMembership};
+pub use status::{MemberStatus, MoveStatus, PartitionState, ReservationStatus};
+pub(crate) use status::{Participation, PartitionWait, WaitKind};

@@ -9,43 +9,41 @@ use crate::types::{Generation, Incarnation, NodeId, NodeName, PartitionCount};
 
 /// This node's identity in the ring.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
-pub struct Identity {
+pub(crate) struct Identity {
     /// The node's name.
-    pub node: NodeName,
+    pub(crate) node: NodeName,
     /// A fresh random ID that becomes part of the incarnation.
-    pub incarnation_id: Uuid,
+    pub(crate) incarnation_id: Uuid,
     /// The store generation to act under.
-    pub generation: Generation,
+    pub(crate) generation: Generation,
     /// How many partitions the ring has.
-    pub partitions: PartitionCount,
+    pub(crate) partitions: PartitionCount,
     /// Failure zone, if any.
-    pub zone: Option<String>,
+    pub(crate) zone: Option<String>,
     /// Share relative to other nodes.
-    pub weight: u32,
+    pub(crate) weight: u32,
     /// The node's HTTP address, if it has one.
-    pub http: Option<String>,
+    pub(crate) http: Option<String>,
     /// The facts that the node announces.
-    pub facts: MemberFacts,
+    pub(crate) facts: MemberFacts,
     /// Whether the node's service keeps replicas of partitions that it does not own.
-    pub replicates: bool,
+    pub(crate) replicates: bool,
     /// This process's last view of the ring, if it was a member before.
-    pub former: Option<PreviousMembership>,
+    pub(crate) former: Option<PreviousMembership>,
 }
 
 /// The ring's membership as the node's previous incarnation last knew it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[doc(hidden)]
-pub struct PreviousMembership {
+pub(crate) struct PreviousMembership {
     /// The generation of the newest known plan.
-    pub generation: Generation,
+    pub(crate) generation: Generation,
     /// The version of that plan.
-    pub version: u64,
+    pub(crate) version: u64,
     /// That plan's members, plus the incarnations that it lists as gone but that claims still named. The latter may be
     /// isolated together with their in-sync sets, and so still be serving.
-    pub members: Vec<NodeId>,
+    pub(crate) members: Vec<NodeId>,
     /// This node's incarnation at the time.
-    pub was: Incarnation,
+    pub(crate) was: Incarnation,
 }
 
 /// Timeouts, delays and limits of the ring protocol.

@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::rpc::status::{LISTED_MAX, StatusAnswer, WaitingPartition};
 use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings, RingName};
 
+pub use crate::ring::{MemberStatus, MoveStatus, PartitionState, ReservationStatus};
 pub use crate::rpc::status::{CatchUpProgress, LearnerStatus, LossWait, LossWaitKind, PartitionLearner, Suspended};
 
 /// A node's lifecycle phase.
@@ -51,34 +52,6 @@ impl Phase {
     }
 }
 
-/// State of a partition, as this node sees it.
-///
-/// ```no_run
-/// use nats_ring::node::PartitionState;
-///
-/// # fn example(ring: nats_ring::Ring) {
-/// for status in ring.status().partitions {
-///     if matches!(status.state, PartitionState::Unowned | PartitionState::Orphaned) {
-///         println!("partition {} needs an owner", status.partition);
-///     }
-/// }
-/// # }
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PartitionState {
-    /// The partition has no owner.
-    Unowned,
-    /// Claimed, but not yet served (known for this node's own partitions only).
-    Starting,
-    /// Owned and, as far as known here, served.
-    Serving,
-    /// Being handed off (known for this node's own partitions only).
-    Moving,
-    /// The owner is not a live member, and a takeover is pending.
-    Orphaned,
-}
-
 /// The status of one partition, in [`Status::partitions`]. See [`Status`] for an example.
 #[derive(Debug, Clone, Serialize)]
 pub struct PartitionStatus {
@@ -116,55 +89,6 @@ pub struct ShortOfMemory {
     pub wanted_bytes: u64,
     /// The node's memory limit.
     pub bound_bytes: u64,
-}
-
-/// An offline node whose replica assignments are reserved for its return.
-///
-/// Listed in [`Status::places_kept`].
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct ReservationStatus {
-    /// The node's name.
-    pub node: NodeName,
-    /// Number of reserved replica assignments. Each is a partition that has one replica fewer until the node returns.
-    pub places: usize,
-    /// Time until the reservation ends, as estimated by the reporting node.
-    pub remaining_seconds: f64,
-}
-
-/// The status of one member, in [`Status::members`]. See [`Status`] for an example.
-#[derive(Debug, Clone, Serialize)]
-pub struct MemberStatus {
-    /// Its name.
-    pub node: NodeName,
-    /// One of `joining`, `active`, `draining`, `left` and `unreachable`.
-    pub state: &'static str,
-    /// Its zone.
-    pub zone: Option<String>,
-    /// Its weight.
-    pub weight: u32,
-    /// Its HTTP address.
-    pub http: Option<String>,
-    /// Its program version.
-    pub version: String,
-    /// How many partitions it owns.
-    pub owned: usize,
-    /// Whether it is the coordinator, which writes the plan.
-    pub coordinator: bool,
-}
-
-/// A handoff from this node that is in progress, in [`Status::moves`].
-#[derive(Debug, Clone, Serialize)]
-pub struct MoveStatus {
-    /// The partition being moved.
-    pub partition: PartitionId,
-    /// The target node.
-    pub to: NodeName,
-    /// The current step: `refilling` (sending entries that the target has evicted), `parking` (waiting for running
-    /// requests, and queueing new ones), `releasing` (the service's hook), `transferring` (the state) or `switching`
-    /// (the claim).
-    pub step: &'static str,
-    /// Time elapsed so far.
-    pub elapsed: Duration,
 }
 
 /// A snapshot of a node's view of itself and the ring.

@@ -27,7 +27,7 @@ use crate::health::{
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
 use crate::ring::io::Input;
-use crate::ring::{Event, MachineReport};
+use crate::ring::{Event, Machine, MemberStatus};
 use crate::rpc::{Bus, Message, subject};
 use crate::types::{NodeName, Time};
 
@@ -360,25 +360,29 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
     let is_own_name_reused = machine.as_ref().is_some_and(|machine| machine.has_reused_name());
     let crash_loops = machine.as_ref().and_then(|machine| machine.describe_crash_loops());
     let lease_difference = machine.as_ref().and_then(|machine| machine.describe_lease_difference());
-    let (report, under_replicated, moves_due) = machine
-        .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.pending_handoffs()))
-        .unwrap_or_default();
+    let participation = machine.as_deref().map(Machine::participation).unwrap_or_default();
+    let members = machine.as_deref().map(Machine::members).unwrap_or_default();
+    let settings = machine.as_deref().map(Machine::replication_settings).unwrap_or_default();
+    let under_replicated = machine.as_deref().map_or(0, Machine::under_replicated);
+    let moves_due = machine.as_deref().map_or(0, Machine::pending_handoffs);
+    drop(machine);
 
-    let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
+    let active = members.iter().filter(|member| matches!(member.state, "active" | "draining"));
     let serving = active.clone().map(|member| member.node.clone()).collect();
     let node_with_other_settings = find_other_settings(ring, |node| active.clone().any(|member| member.node == *node));
 
     RingSignals {
         serving,
-        joining: report.members.iter().filter(|member| member.state == "joining").count(),
+        joining: members.iter().filter(|member| member.state == "joining").count(),
         settings_difference: node_with_other_settings
             .map(|node| format!("{node} has other --pass-status, --pass-headers or --forward-headers")),
-        members: member_names(&report, is_own_name_reused),
-        zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
+        members: member_names(&members, settings.replicas.get(), is_own_name_reused),
+        zones: active.filter_map(|member| member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,
         moves_due,
         full_sync_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.full_sync_bytes()),
-        lease_margin: (!matches!(phase(&report, lease_margin), Phase::Joining | Phase::Left)).then_some(lease_margin),
+        lease_margin: (!matches!(phase(participation, lease_margin), Phase::Joining | Phase::Left))
+            .then_some(lease_margin),
         lease: ring.inner.parts.timing.lease,
         persistence_error: ring.inner.persistence_alert.get(),
         crash_loops,
@@ -395,15 +399,15 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
     }
 }
 
-fn member_names(report: &MachineReport, is_own_name_reused: bool) -> MemberNames {
-    let members = report.members.iter();
+fn member_names(members: &[MemberStatus], replicas: usize, is_own_name_reused: bool) -> MemberNames {
+    let members = members.iter();
     let unreachable = members.clone().filter(|member| member.state == "unreachable");
 
     MemberNames {
         all: members.map(|member| member.node.clone()).collect(),
         unreachable: unreachable.map(|member| member.node.clone()).collect(),
         is_own_name_reused,
-        replicas: report.rules.replicas.get(),
+        replicas,
     }
 }
 

@@ -1,6 +1,6 @@
-//! Converts the state machine's report into the node's [`Status`].
+//! Builds the node's [`Status`].
 //!
-//! The report is built on demand, under the machine's lock. `margin` is the lease margin throughout: how much longer
+//! The status is built on demand, mostly under the machine's lock. `margin` is the lease margin throughout: how much longer
 //! the node may act without another heartbeat. Start at `Ring::status`.
 
 use std::collections::BTreeMap;
@@ -8,12 +8,9 @@ use std::time::Duration;
 
 use super::network::NodeNetwork;
 use super::ring::Ring;
-use crate::node::base::{
-    LearnerStatus, LossWait, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, ReservationStatus,
-    ShortOfMemory, Status, Suspended,
-};
+use crate::node::base::{LearnerStatus, LossWait, PartitionStatus, Phase, ShortOfMemory, Status, Suspended};
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
-use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, PartitionWait, ReservationReport, Wait, WaitReport};
+use crate::ring::{Machine, MemberStatus, Participation, PartitionState, PartitionWait, WaitKind};
 use crate::rpc::status::SHUTTING_DOWN;
 use crate::types::CollectByInsertion;
 use crate::types::{Epoch, NodeName, PartitionId, RingName};
@@ -82,8 +79,19 @@ impl Ring {
     /// The node's suspension state, or `None` if it is not suspended.
     pub fn suspended(&self) -> Option<Suspended> {
         let margin = self.inner.gates.borrow().margin();
-        let report = margin.is_zero().then(|| self.inner.view.borrow().report())?;
-        (phase(&report, margin) == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()))
+        let participation = margin.is_zero().then(|| self.inner.view.borrow().query(Machine::participation))?;
+
+        (phase(participation, margin) == Phase::Suspended).then(|| self.describe_suspension(participation))
+    }
+
+    /// However much of the suspension margin remains, the node can serve only if it has joined, is not draining, and
+    /// some partition has a follower.
+    fn describe_suspension(&self, participation: Participation) -> Suspended {
+        let has_followers = self.inner.view.borrow().query(Machine::has_followers);
+        let may_serve = has_followers && participation.has_joined && !participation.is_draining;
+        let remaining = if may_serve { self.suspension_margin() } else { Duration::ZERO };
+
+        Suspended { serves_with_copies: !remaining.is_zero(), remaining_seconds: rounded_seconds(remaining) }
     }
 
     /// How much longer this node may serve without a valid lease, by having its followers confirm each request. Zero
@@ -113,22 +121,26 @@ impl Ring {
     /// Whether any other member is active or joining. `false` if this is the only node, or all are draining. Each
     /// release asks this, so it does not build a status.
     pub(crate) fn others_remain(&self) -> bool {
-        let mut report = self.inner.view.borrow().brief_report();
-        let phase = phase(&report, self.inner.gates.borrow().margin());
-        self.correct_if_outside(&mut report, phase);
+        let (participation, mut members) =
+            self.inner.view.borrow().query(|machine| (machine.participation(), machine.members()));
+        let phase = phase(participation, self.inner.gates.borrow().margin());
 
-        let mut others = report.members.iter().filter(|member| member.node != *self.name());
+        if self.have_all_members_failed(phase) {
+            mark_unreachable(&mut members);
+        }
+
+        let mut others = members.iter().filter(|member| member.node != *self.name());
         others.any(|member| matches!(member.state, "active" | "joining"))
     }
 
-    fn correct_if_outside(&self, report: &mut MachineReport, phase: Phase) {
+    /// Whether this node is withdrawn, and hears from no member. It watches no leases then, and when the last members
+    /// fail, the plan keeps them, because no node is left to replace it.
+    fn have_all_members_failed(&self, phase: Phase) -> bool {
         let inner = &self.inner;
         let withdrawal = inner.withdrawal.latest();
         let is_outside = withdrawal.reason.is_some() || (phase == Phase::Joining && withdrawal.number > 0);
 
-        if is_outside && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now()) {
-            mark_all_failed(report);
-        }
+        is_outside && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now())
     }
 
     /// Describes the initial sync while it is incomplete.
@@ -151,68 +163,98 @@ impl Ring {
     pub(crate) fn serving_status(&self) -> Status {
         let inner = &self.inner;
         let view = inner.view.borrow().clone();
-        let mut report = view.report();
+
+        let locked = view.machine.as_ref().map(|machine| machine.lock());
+        let machine = locked.as_deref();
+        let participation = machine.map(Machine::participation).unwrap_or_default();
+        let plan_version = machine.map_or(0, Machine::plan_version);
+        let rules = machine.map(Machine::replication_settings).unwrap_or_default();
+        let moves = machine.map(Machine::moves).unwrap_or_default();
+        let places_kept = machine.map(Machine::reservations).unwrap_or_default();
+        let mut members = machine.map(Machine::members).unwrap_or_default();
+        let mut partitions = self.partition_statuses(machine);
+        drop(locked);
+
         let margin = inner.gates.borrow().margin();
-        let phase = phase(&report, margin);
+        let phase = phase(participation, margin);
         let connected = inner.parts.bus.is_connected();
-        let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
+        let suspended = (phase == Phase::Suspended).then(|| self.describe_suspension(participation));
         let withdrawn = inner.withdrawal.latest().reason.map(|reason| format!("withdrawn: {reason}"));
 
-        self.correct_if_outside(&mut report, phase);
+        if self.have_all_members_failed(phase) {
+            mark_unreachable(&mut members);
+            mark_orphaned(&mut partitions);
+        }
 
-        let waits = view.machine.as_ref().map(|machine| machine.lock().partition_waits()).unwrap_or_default();
-        let waits = waits.into_iter().map(|(partition, wait)| (partition, loss_wait(&inner.parts.ring, wait)));
+        if let Some(manager) = &view.replicas {
+            partitions.iter_mut().for_each(|partition| add_sync_progress(partition, manager));
+        }
 
         Status {
             ring: inner.parts.ring.clone(),
             node: inner.parts.node.clone(),
-            start: report.start,
+            start: participation.start,
             zone: inner.parts.zone.clone(),
             phase,
             uptime: inner.parts.clock.now().since(inner.started),
-            plan_version: report.plan_version,
-            members: report.members.iter().map(member_status).collect(),
-            partitions: partitions(
-                &report,
-                &waits.collect_by_insertion(),
-                view.replicas.as_deref(),
-                inner.shape.partitions.ids(),
-            ),
-            moves: moves(&report),
-            rules: report.rules,
-            places_kept: report.places_kept.iter().map(reservation_status).collect(),
+            plan_version,
+            members,
+            partitions,
+            moves,
+            rules,
+            places_kept,
             copied_bytes: view.replicas.as_ref().map_or(0, |manager| manager.full_sync_bytes()),
             difference_bytes: view.replicas.as_ref().map_or(0, |manager| manager.catch_up_bytes()),
             lease_margin: margin,
             suspended,
-            not_ready: match (not_ready(&report, phase, suspended, connected), inner.self_probe.get()) {
+            not_ready: match (not_ready(participation, phase, suspended, connected), inner.self_probe.get()) {
                 _ if withdrawn.is_some() => withdrawn,
-                (reason, Some(self_probe)) if phase != Phase::Left => self_probe.not_ready(report.start, reason),
+                (reason, Some(self_probe)) if phase != Phase::Left => self_probe.not_ready(participation.start, reason),
                 (reason, _) => reason,
             },
         }
     }
+
+    /// The status of every partition, without the progress of its full syncs.
+    fn partition_statuses(&self, machine: Option<&Machine>) -> Vec<PartitionStatus> {
+        let partitions = self.inner.shape.partitions.ids();
+        let Some(machine) = machine else { return partitions.map(unknown_partition).collect() };
+
+        let replicas_wanted = machine.attainable_replicas();
+        let mut waits: BTreeMap<_, _> = machine.partition_waits().into_iter().collect_by_insertion();
+
+        let status = |partition| {
+            let claim = machine.claim(partition);
+            let replicas = machine.copies_report(partition);
+
+            PartitionStatus {
+                partition,
+                owner: claim.and_then(|claim| claim.holder()).map(|id| id.node.clone()),
+                epoch: claim.map_or(Epoch::ZERO, |claim| claim.epoch),
+                state: machine.partition_state(partition),
+                replicas: replicas.in_sync,
+                learners: replicas.learners.into_iter().map(|(node, caught_up)| learner(node, caught_up)).collect(),
+                short_of_memory: Vec::new(),
+                under_replicated: replicas.live < replicas_wanted,
+                waits: waits.remove(&partition).map(|wait| loss_wait(&self.inner.parts.ring, wait)),
+            }
+        };
+
+        partitions.map(status).collect()
+    }
 }
 
-/// Corrects the view of a withdrawn node, which watches no leases. When the last members fail, the plan keeps them,
-/// because no node is left to replace it.
-fn mark_all_failed(report: &mut MachineReport) {
-    for member in report.members.iter_mut().filter(|member| matches!(member.state, "active" | "draining")) {
+fn mark_unreachable(members: &mut [MemberStatus]) {
+    for member in members.iter_mut().filter(|member| matches!(member.state, "active" | "draining")) {
         member.state = "unreachable";
         member.coordinator = false;
     }
-
-    for (_, _, ownership) in report.partitions.iter_mut().filter(|(owner, ..)| owner.is_some()) {
-        *ownership = OwnershipStatus::Orphaned;
-    }
 }
 
-/// Describes a suspended node. However much of the suspension margin remains, the node can serve only if it has joined,
-/// is not draining, and some partition has a follower.
-fn suspended(report: &MachineReport, remaining: Duration) -> Suspended {
-    let has_followers = report.copies.iter().any(|replicas| replicas.in_sync.len() > 1);
-    let remaining = if has_followers && report.joined && !report.draining { remaining } else { Duration::ZERO };
-    Suspended { serves_with_copies: !remaining.is_zero(), remaining_seconds: rounded_seconds(remaining) }
+fn mark_orphaned(partitions: &mut [PartitionStatus]) {
+    for partition in partitions.iter_mut().filter(|partition| partition.owner.is_some()) {
+        partition.state = PartitionState::Orphaned;
+    }
 }
 
 /// Converts to seconds, rounded to a tenth.
@@ -220,28 +262,33 @@ fn rounded_seconds(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 10.0).round() / 10.0
 }
 
-pub(super) fn phase(report: &MachineReport, margin: Duration) -> Phase {
-    match report {
-        _ if report.over => Phase::Left,
+pub(super) fn phase(participation: Participation, margin: Duration) -> Phase {
+    match participation {
+        _ if participation.is_over => Phase::Left,
         // No lease has been acquired yet.
-        _ if report.start == 0 => Phase::Joining,
+        _ if participation.start == 0 => Phase::Joining,
         _ if margin.is_zero() => Phase::Suspended,
-        _ if report.draining => Phase::Draining,
-        _ if report.joined => Phase::Active,
+        _ if participation.is_draining => Phase::Draining,
+        _ if participation.has_joined => Phase::Active,
         _ => Phase::Joining,
     }
 }
 
 /// Why the node is not ready, if it is not. A suspended node that still serves with its followers' confirmation counts
 /// as ready. It rejects requests for partitions without followers as not executed.
-fn not_ready(report: &MachineReport, phase: Phase, suspended: Option<Suspended>, connected: bool) -> Option<String> {
+fn not_ready(
+    participation: Participation,
+    phase: Phase,
+    suspended: Option<Suspended>,
+    connected: bool,
+) -> Option<String> {
     let reason = match phase {
         Phase::Suspended if suspended.is_some_and(|suspended| suspended.serves_with_copies) => return None,
         Phase::Suspended if !connected => "suspended, and not connected to NATS",
-        Phase::Suspended if report.draining => {
+        Phase::Suspended if participation.is_draining => {
             "suspended while draining: no heartbeat was acknowledged for 3/4 of a lease"
         }
-        Phase::Joining if !report.table_seen => "the ring's metadata has not been loaded yet",
+        Phase::Joining if !participation.has_metadata => "the ring's metadata has not been loaded yet",
         Phase::Joining => "not in the plan yet",
         Phase::Suspended => {
             "suspended: no heartbeat was acknowledged, and either no replicas can confirm responses or ten leases \
@@ -256,116 +303,57 @@ fn not_ready(report: &MachineReport, phase: Phase, suspended: Option<Suspended>,
     Some(reason.to_owned())
 }
 
-fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
-    MemberStatus {
-        node: member.node.clone(),
-        state: member.state,
-        zone: member.member.zone.clone(),
-        weight: member.member.weight,
-        http: member.member.http.clone(),
-        version: member.member.facts.release.clone(),
-        owned: member.owned,
-        coordinator: member.coordinator,
+/// A partition's status before the node's first incarnation.
+fn unknown_partition(partition: PartitionId) -> PartitionStatus {
+    PartitionStatus {
+        partition,
+        owner: None,
+        epoch: Epoch::ZERO,
+        state: PartitionState::Unowned,
+        replicas: Vec::new(),
+        learners: Vec::new(),
+        short_of_memory: Vec::new(),
+        under_replicated: false,
+        waits: None,
     }
 }
 
-fn reservation_status(report: &ReservationReport) -> ReservationStatus {
-    // Rounded to milliseconds.
-    let remaining_seconds = (report.remaining.as_secs_f64() * 1000.0).round() / 1000.0;
-    ReservationStatus { node: report.node.clone(), places: report.places, remaining_seconds }
-}
-
-fn partitions(
-    report: &MachineReport,
-    waits: &BTreeMap<PartitionId, LossWait>,
-    manager: Option<&ReplicaManager>,
-    ids: impl Iterator<Item = PartitionId>,
-) -> Vec<PartitionStatus> {
-    // The report is empty before the first incarnation, so pad it to one element per partition.
-    let unknown = (None, Epoch::ZERO, OwnershipStatus::Unowned);
-    let no_replicas = CopiesReport::default();
-    let owners = report.partitions.iter().cloned().chain(std::iter::repeat(unknown));
-
-    let status = |(partition, (owner, epoch, ownership)): (PartitionId, (Option<NodeName>, Epoch, OwnershipStatus))| {
-        let state = match ownership {
-            OwnershipStatus::Unowned => PartitionState::Unowned,
-            OwnershipStatus::Starting => PartitionState::Starting,
-            OwnershipStatus::Serving => PartitionState::Serving,
-            OwnershipStatus::Moving => PartitionState::Moving,
-            OwnershipStatus::Orphaned => PartitionState::Orphaned,
-        };
-
-        let replica_set = report.copies.get(partition.index()).unwrap_or(&no_replicas);
-        PartitionStatus {
-            partition,
-            owner,
-            epoch,
-            state,
-            replicas: replica_set.in_sync.clone(),
-            learners: replica_set
-                .learners
-                .iter()
-                .map(|(node, caught_up)| learner_status(partition, node, *caught_up, manager))
-                .collect(),
-            short_of_memory: short_of_memory(partition, manager),
-            under_replicated: replica_set.live < report.copies_wanted,
-            waits: waits.get(&partition).cloned(),
-        }
-    };
-
-    ids.zip(owners).map(status).collect()
-}
-
-fn loss_wait(ring: &RingName, wait: PartitionWait) -> LossWait {
-    let wait = match wait {
-        PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost }) => {
-            LossWait::until_empty_start(lost, rounded_seconds(left))
-        }
-        PartitionWait::Lost(WaitReport { wait: Wait::Acceptance, lost }) => LossWait::until_accepted(lost),
-        PartitionWait::SecondNode { awaited, remaining } => {
-            LossWait::until_second_node(ring, awaited, remaining.map(rounded_seconds))
-        }
+fn loss_wait(ring: &RingName, PartitionWait { absent, kind }: PartitionWait) -> LossWait {
+    let wait = match kind {
+        WaitKind::EmptyStart { left } => LossWait::until_empty_start(absent, rounded_seconds(left)),
+        WaitKind::Acceptance => LossWait::until_accepted(absent),
+        WaitKind::SecondNode { remaining } => LossWait::until_second_node(ring, absent, remaining.map(rounded_seconds)),
     };
 
     LossWait { hint: ring.add_to_commands(&wait.hint), ..wait }
 }
 
-fn learner_status(
-    partition: PartitionId,
-    node: &NodeName,
-    caught_up: bool,
-    manager: Option<&ReplicaManager>,
-) -> LearnerStatus {
-    let progress = manager.and_then(|manager| manager.full_sync_progress(partition, node));
+/// A learner that has no full sync.
+fn learner(node: NodeName, caught_up: bool) -> LearnerStatus {
     LearnerStatus {
-        node: node.clone(),
+        node,
         caught_up,
-        copied_bytes: progress.map_or(0, |progress| progress.bytes),
-        total_bytes: progress.and_then(FullSyncProgress::total_bytes),
-        bytes_per_second: progress.and_then(FullSyncProgress::bytes_per_second),
-        remaining_seconds: progress.and_then(FullSyncProgress::remaining).map(|remaining| remaining.as_secs_f64()),
+        copied_bytes: 0,
+        total_bytes: None,
+        bytes_per_second: None,
+        remaining_seconds: None,
     }
 }
 
-fn short_of_memory(partition: PartitionId, manager: Option<&ReplicaManager>) -> Vec<ShortOfMemory> {
-    let shortages = manager.map(|manager| manager.memory_shortages(partition)).unwrap_or_default();
-    let status = |(node, progress): (NodeName, FullSyncProgress)| {
+fn add_sync_progress(status: &mut PartitionStatus, manager: &ReplicaManager) {
+    for learner in &mut status.learners {
+        let Some(progress) = manager.full_sync_progress(status.partition, &learner.node) else { continue };
+
+        learner.copied_bytes = progress.bytes;
+        learner.total_bytes = progress.total_bytes();
+        learner.bytes_per_second = progress.bytes_per_second();
+        learner.remaining_seconds = progress.remaining().map(|remaining| remaining.as_secs_f64());
+    }
+
+    let shortage = |(node, progress): (NodeName, FullSyncProgress)| {
         let MemoryShortage { evicted, bound_bytes } = progress.shortage?;
         Some(ShortOfMemory { node, evicted, wanted_bytes: progress.estimate().unwrap_or(progress.bytes), bound_bytes })
     };
 
-    shortages.into_iter().filter_map(status).collect()
-}
-
-fn moves(report: &MachineReport) -> Vec<MoveStatus> {
-    let status = |handoff: &crate::ring::MoveReport| {
-        Some(MoveStatus {
-            partition: handoff.partition,
-            to: handoff.to.clone()?,
-            step: handoff.step,
-            elapsed: handoff.elapsed,
-        })
-    };
-
-    report.moves.iter().filter_map(status).collect()
+    status.short_of_memory = manager.memory_shortages(status.partition).into_iter().filter_map(shortage).collect();
 }

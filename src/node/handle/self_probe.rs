@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use crate::connect::Connections;
 use crate::node::ingress::{LIVENESS_PROBE, own_subject};
 use crate::node::membership::IncarnationView;
-use crate::ring::MemberReport;
 use crate::rpc::status::UNREACHABLE_PREFIX;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, BusError, Message, RequestError};
@@ -145,13 +144,13 @@ impl SelfProbe {
 
     /// Records a rejected publish to a member, and repeats it, so that it is reported until the permission returns.
     async fn check_denied_publish(&self, bus: &dyn Bus, view: &watch::Receiver<IncarnationView>) {
-        let is_subject_of = |denied: &str, member: &MemberReport| {
-            let node = subject::node_with_token(&self.ring, &member.node, &member.member.incarnation.token());
-            matches!(member.state, "active" | "draining") && PROBED.iter().any(|intent| intent.at(&node) == denied)
+        let is_subject_of = |denied: &str, member: &NodeId| {
+            let node = subject::node(&self.ring, member);
+            PROBED.iter().any(|intent| intent.at(&node) == denied)
         };
 
         let denied = self.connections.data().denied_publish();
-        let members = || view.borrow().brief_report().members;
+        let members = || view.borrow().query(|machine| Vec::from_iter(machine.serving_members()));
         let denied = denied.filter(|denied| members().iter().any(|member| is_subject_of(denied, member)));
         self.results().denied.clone_from(&denied);
 

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use super::view::IncarnationView;
 use crate::coord::{CasError, Key, Record, Revision, RingConfig};
 use crate::node::base::{InitialRingSettings, NodeParts};
+use crate::ring::Machine;
 use crate::types::{Consistency, OnLoss, ReplicationSettings};
 
 fn config_from(node_settings: InitialRingSettings) -> RingConfig {
@@ -76,8 +77,8 @@ fn risks(parts: &NodeParts, ring_settings: &ReplicationSettings) -> Vec<String> 
 
 /// Waits for the ring's settings, and warns about any that differ from this node's or put its data at risk.
 pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Receiver<IncarnationView>) {
-    let seen = view.wait_for(|view| view.brief_report().table_seen).await;
-    let Ok(ring_settings) = seen.map(|view| view.brief_report().rules) else { return };
+    let seen = view.wait_for(|view| view.query(Machine::participation).has_metadata).await;
+    let Ok(ring_settings) = seen.map(|view| view.query(Machine::replication_settings)) else { return };
 
     for SettingDifference { setting, ring, node } in differences(&parts.created_with, &ring_settings) {
         let command = parts.ring.command(format_args!("{setting} {node}"));

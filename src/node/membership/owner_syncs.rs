@@ -51,9 +51,10 @@ fn followed_owners(machine: &SharedMachine, partitions: PartitionCount) -> BTree
     let machine = machine.lock();
     let Some(me) = machine.id() else { return BTreeSet::new() };
 
-    let owners = partitions.ids().zip(machine.report().partitions).filter_map(|(partition, (owner, ..))| {
-        let replicas = Some(machine.in_sync_set(partition)).filter(|replicas| replicas.contains(&me))?;
-        replicas.into_iter().find(|replica| Some(&replica.node) == owner.as_ref())
+    let claims = partitions.ids().filter_map(|partition| machine.claim(partition));
+    let owners = claims.filter(|claim| claim.replicas.contains(&me)).filter_map(|claim| {
+        let owner = claim.holder()?;
+        claim.replicas.iter().find(|replica| replica.node == owner.node).cloned()
     });
 
     owners.filter(|owner| *owner != me).collect()

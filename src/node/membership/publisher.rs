@@ -17,7 +17,7 @@ use super::view::SharedMachine;
 use crate::node::handoff::TransferActivity;
 use crate::node::replication::ReplicaManager;
 use crate::ring::io::Input;
-use crate::ring::{PartitionWait, Wait, WaitReport};
+use crate::ring::{PartitionWait, WaitKind};
 use crate::rpc::{Loss, LossEnd, RouteTable};
 use crate::service::Gate;
 use crate::service::Service;
@@ -112,13 +112,13 @@ impl StatePublisher {
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
             table.set_lost(
-                waiting.into_iter().map(|(partition, wait)| (partition, loss(wait, now))).collect_by_insertion(),
+                waiting.into_iter().map(|(partition, wait)| (partition, loss(&wait, now))).collect_by_insertion(),
             );
         }
     }
 
     fn log_wait(&mut self, waiting: &[(PartitionId, PartitionWait)]) {
-        let partitions = waiting.iter().filter(|(_, wait)| matches!(wait, PartitionWait::SecondNode { .. })).count();
+        let partitions = waiting.iter().filter(|(_, wait)| matches!(wait.kind, WaitKind::SecondNode { .. })).count();
         let was_logged = std::mem::replace(&mut self.awaits_second_node, partitions > 0);
 
         if partitions > 0 && !was_logged {
@@ -157,16 +157,14 @@ impl StatePublisher {
     }
 }
 
-fn loss(wait: PartitionWait, now: Time) -> Loss {
-    let (nodes, end) = match wait {
-        PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost }) => {
-            (lost, LossEnd::EmptyStart(now + left))
-        }
-        PartitionWait::Lost(WaitReport { wait: Wait::Acceptance, lost }) => (lost, LossEnd::Acceptance),
-        PartitionWait::SecondNode { awaited, .. } => (awaited, LossEnd::SecondNode),
+fn loss(wait: &PartitionWait, now: Time) -> Loss {
+    let end = match wait.kind {
+        WaitKind::EmptyStart { left } => LossEnd::EmptyStart(now + left),
+        WaitKind::Acceptance => LossEnd::Acceptance,
+        WaitKind::SecondNode { .. } => LossEnd::SecondNode,
     };
 
-    Loss { nodes: nodes.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", "), end }
+    Loss { nodes: wait.absent.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", "), end }
 }
 
 #[cfg(test)]

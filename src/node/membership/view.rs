@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::node::replication::ReplicaManager;
+use crate::ring::Machine;
 use crate::ring::io::{Action, Input};
-use crate::ring::{Machine, MachineReport};
 use crate::rpc::InSyncLookup;
 use crate::types::Time;
 
@@ -62,16 +62,12 @@ pub(in crate::node) struct IncarnationView {
 impl IncarnationView {
     /// The longest lease among the nodes that may be acting, or zero before the first incarnation.
     pub(in crate::node) fn longest_lease(&self) -> Duration {
-        self.machine.as_ref().map_or(Duration::ZERO, |machine| machine.lock().longest_lease())
+        self.query(Machine::longest_lease)
     }
 
-    pub(in crate::node) fn report(&self) -> MachineReport {
-        self.machine.as_ref().map(|machine| machine.lock().report()).unwrap_or_default()
-    }
-
-    /// The report without the parts that grow with the number of partitions.
-    pub(in crate::node) fn brief_report(&self) -> MachineReport {
-        self.machine.as_ref().map(|machine| machine.lock().brief_report()).unwrap_or_default()
+    /// Queries the machine, or returns the default before the first incarnation.
+    pub(in crate::node) fn query<T: Default>(&self, query: impl FnOnce(&Machine) -> T) -> T {
+        self.machine.as_ref().map(|machine| query(&machine.lock())).unwrap_or_default()
     }
 }
 

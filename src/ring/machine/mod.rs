@@ -46,14 +46,14 @@ pub(crate) use generation::restore::Inheritance;
 
 /// The ring state machine of one incarnation of a node.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
-pub struct Machine {
+pub(crate) struct Machine {
     state: MachineState,
 }
 
 impl Machine {
-    /// Creates the machine for a node that is starting.
-    pub fn new(identity: Identity, timing: Timing, now: Time) -> Self {
+    /// Creates the machine for a node that inherits nothing.
+    #[cfg(test)]
+    pub(crate) fn new(identity: Identity, timing: Timing, now: Time) -> Self {
         Self { state: MachineState::new(identity, timing, now) }
     }
 
@@ -72,7 +72,7 @@ impl Machine {
     }
 
     /// The latest time at which to call [`Machine::handle`] again, even without new input.
-    pub fn next_wake(&self) -> Option<Time> {
+    pub(crate) fn next_wake(&self) -> Option<Time> {
         dispatch::next_wake(&self.state)
     }
 }

@@ -9,20 +9,22 @@ use super::generation::fencing;
 use super::initial_sync;
 use super::partition::{grace, refill, successor, takeover};
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
-use crate::coord::{ClaimState, LeaseState, Member, MemberState, PlanRecord, Revision, RingConfig, WatchScope};
+use crate::coord::{Claim, ClaimState, LeaseState, Member, MemberState, PlanRecord, Revision, RingConfig, WatchScope};
 use crate::ring::io::RefillRequest;
 use crate::ring::lease::OwnLease;
 use crate::ring::metadata_backup::MetadataBackup;
-use crate::ring::report::{
-    CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, PartitionWait, WaitReport,
-};
 use crate::ring::settings::{Identity, PreviousMembership};
+use crate::ring::status::{
+    CopiesReport, MemberStatus, MoveStatus, Participation, PartitionState, PartitionWait, ReservationStatus,
+};
 use crate::ring::view::{Revisioned, View};
-use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, ServiceFacts, Time};
+use crate::types::{
+    Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, ReplicationSettings, ServiceFacts, Time,
+};
 
 impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
-    pub fn id(&self) -> Option<NodeId> {
+    pub(crate) fn id(&self) -> Option<NodeId> {
         self.state.id()
     }
 
@@ -32,60 +34,84 @@ impl Machine {
     }
 
     /// Whether this node has its lease and is in the plan.
-    pub fn has_joined(&self) -> bool {
+    pub(crate) fn has_joined(&self) -> bool {
         self.state.has_joined()
     }
 
-    /// Returns this node's current status and view of the ring.
-    pub fn report(&self) -> MachineReport {
-        let partitions = self.state.identity.partitions;
-
-        MachineReport {
-            partitions: partitions.ids().map(|partition| partition_report(&self.state, partition)).collect(),
-            copies: partitions.ids().map(|partition| self.copies_report(partition)).collect(),
-            waits: self.all_waits(),
-            places_kept: reservations::reports(&self.state),
-            moves: move_reports(&self.state),
-            ..self.brief_report()
+    pub(crate) fn participation(&self) -> Participation {
+        Participation {
+            start: self.state.lease.as_ref().map_or(0, |lease| lease.incarnation.start),
+            has_metadata: self.state.ring_seen,
+            has_joined: self.state.has_joined(),
+            is_draining: self.state.is_draining(),
+            is_over: self.is_over(),
         }
     }
 
-    /// Like `report`, without the per-partition details.
-    pub(crate) fn brief_report(&self) -> MachineReport {
-        MachineReport {
-            start: self.state.lease.as_ref().map_or(0, |lease| lease.incarnation.start),
-            joined: self.state.has_joined(),
-            suspended: self.state.lease.is_some() && !self.state.may_act(),
-            draining: self.state.is_draining(),
-            over: self.is_over(),
-            lease_margin: lease_margin(&self.state),
-            plan_version: self.state.view.plan.as_ref().map_or(0, |plan| plan.record.version),
-            members: member_reports(&self.state),
-            rules: self.state.view.config_in_force().replication_settings(),
-            copies_wanted: attainable_replicas(&self.state.view),
-            table_seen: self.state.ring_seen,
-            ..MachineReport::default()
-        }
+    /// The version of the newest plan seen, or zero.
+    pub(crate) fn plan_version(&self) -> u64 {
+        self.state.view.plan.as_ref().map_or(0, |plan| plan.record.version)
+    }
+
+    pub(crate) fn replication_settings(&self) -> ReplicationSettings {
+        self.state.view.config_in_force().replication_settings()
+    }
+
+    /// How many live replicas each partition should have.
+    pub(crate) fn attainable_replicas(&self) -> usize {
+        attainable_replicas(&self.state.view)
+    }
+
+    /// All known members, by name.
+    pub(crate) fn members(&self) -> Vec<MemberStatus> {
+        member_statuses(&self.state)
+    }
+
+    /// The incarnations of the members that are `active` or `draining`.
+    pub(crate) fn serving_members(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.state.view.members.iter();
+        let serving = members
+            .filter(|(node, seen)| matches!(member_state(&self.state, node, &seen.record), "active" | "draining"));
+
+        serving.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
+    }
+
+    /// The handoffs from this node that have a target.
+    pub(crate) fn moves(&self) -> Vec<MoveStatus> {
+        move_statuses(&self.state)
+    }
+
+    /// The replica assignments reserved for nodes that may return.
+    pub(crate) fn reservations(&self) -> Vec<ReservationStatus> {
+        reservations::statuses(&self.state)
+    }
+
+    /// The partition's newest claim seen.
+    pub(crate) fn claim(&self, partition: PartitionId) -> Option<&Claim> {
+        self.state.view.claims.get(&partition).map(|seen| &seen.record)
+    }
+
+    pub(crate) fn partition_state(&self, partition: PartitionId) -> PartitionState {
+        partition_state(&self.state, partition)
+    }
+
+    /// Whether any partition's in-sync set has several members.
+    pub(crate) fn has_followers(&self) -> bool {
+        let mut claims = self.state.identity.partitions.ids().filter_map(|partition| self.claim(partition));
+        claims.any(|claim| claim.replicas.len() > 1)
     }
 
     /// Reports the replicas of a partition.
-    pub fn copies_report(&self, partition: PartitionId) -> CopiesReport {
+    pub(crate) fn copies_report(&self, partition: PartitionId) -> CopiesReport {
         let names = |ids: &[NodeId]| ids.iter().map(|id| id.node.clone()).collect();
-        let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
+        let claim = self.claim(partition);
         let replication = &self.state.slot(partition).replication;
 
         CopiesReport {
             in_sync: claim.map(|claim| names(&claim.replicas)).unwrap_or_default(),
             live: claim.map_or(0, |claim| claim.replicas.iter().filter(|id| self.state.view.is_planned(id)).count()),
-            pending: replication.change.as_ref().map(|change| names(&change.claim.replicas)),
             learners: replication.learners().map(|(id, caught_up)| (id.node.clone(), caught_up)).collect(),
         }
-    }
-
-    /// Reports the wait of each partition whose replicas are all lost.
-    pub fn all_waits(&self) -> Vec<(PartitionId, WaitReport)> {
-        let waits = self.partition_waits().into_iter();
-        waits.filter_map(|(partition, wait)| Some((partition, wait.into_loss()?))).collect()
     }
 
     /// Reports the wait of each partition that cannot be taken over, even if some replica survives.
@@ -97,19 +123,13 @@ impl Machine {
         takeover::wait_of(&self.state, partition)
     }
 
-    /// The event that an ownerless partition awaits, if its claim has no replica left. Applies whichever node is to
-    /// start it.
-    pub fn waits(&self, partition: PartitionId) -> Option<WaitReport> {
-        self.partition_wait(partition)?.into_loss()
-    }
-
     /// The state that the next incarnation needs from this one and its predecessors.
-    pub fn previous_membership(&self) -> Option<PreviousMembership> {
+    pub(crate) fn previous_membership(&self) -> Option<PreviousMembership> {
         fencing::previous_membership(&self.state)
     }
 
     /// The initial scope of the lease watch.
-    pub fn first_scope(&self) -> WatchScope {
+    pub(crate) fn first_scope(&self) -> WatchScope {
         WatchScope::Leases(vec![self.state.identity.node.clone()])
     }
 
@@ -381,7 +401,7 @@ impl Machine {
 
     /// Whether a held claim of `epoch` or later has this incarnation in its in-sync set.
     pub(crate) fn is_in_sync_since(&self, partition: PartitionId, epoch: Epoch) -> bool {
-        let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
+        let claim = self.claim(partition);
         let held = claim.filter(|claim| claim.state == ClaimState::Held && claim.epoch >= epoch);
 
         held.is_some_and(|claim| claim.replicas.iter().any(|id| self.state.is_me(id)))
@@ -389,26 +409,29 @@ impl Machine {
 
     /// Whether the partition has a claim that names no incarnation of this node.
     pub(crate) fn claim_omits_me(&self, partition: PartitionId) -> bool {
-        let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
+        let claim = self.claim(partition);
         claim.is_some_and(|claim| {
             self.state.view.listed(partition).chain([&claim.owner]).all(|id| id.node != self.state.identity.node)
         })
     }
 }
 
-fn member_reports(state: &MachineState) -> Vec<MemberReport> {
+fn member_statuses(state: &MachineState) -> Vec<MemberStatus> {
     let owned = owned_counts(&state.view);
     let coordinator =
         if state.coordination.coordinating { state.id() } else { failure_detector::current_coordinator(state) };
-    let report = |(node, seen): (&NodeName, &Revisioned<Member>)| MemberReport {
+    let status = |(node, seen): (&NodeName, &Revisioned<Member>)| MemberStatus {
         node: node.clone(),
         state: member_state(state, node, &seen.record),
-        member: seen.record.clone(),
+        zone: seen.record.zone.clone(),
+        weight: seen.record.weight,
+        http: seen.record.http.clone(),
+        version: seen.record.facts.release.clone(),
         owned: owned.get(node).copied().unwrap_or(0),
         coordinator: coordinator.as_ref().is_some_and(|id| id.node == *node),
     };
 
-    state.view.members.iter().map(report).collect()
+    state.view.members.iter().map(status).collect()
 }
 
 fn owned_counts(view: &View) -> BTreeMap<NodeName, usize> {
@@ -441,40 +464,37 @@ fn member_state(state: &MachineState, node: &NodeName, member: &Member) -> &'sta
     }
 }
 
-fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<NodeName>, Epoch, OwnershipStatus) {
+fn partition_state(state: &MachineState, partition: PartitionId) -> PartitionState {
     let claim = state.view.claims.get(&partition).map(|seen| &seen.record);
-    let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
     let holder = claim.and_then(|claim| claim.holder());
 
-    let status = match (&state.slot(partition).phase, holder) {
+    match (&state.slot(partition).phase, holder) {
         (PartitionPhase::Moving(handoff), _) if matches!(handoff.step, HandoffStep::Refilling { .. }) => {
-            OwnershipStatus::Serving
+            PartitionState::Serving
         }
-        (PartitionPhase::Moving(_), _) => OwnershipStatus::Moving,
+        (PartitionPhase::Moving(_), _) => PartitionState::Moving,
         (PartitionPhase::Recovering { .. } | PartitionPhase::Owned { .. } | PartitionPhase::Starting { .. }, _) => {
-            OwnershipStatus::Starting
+            PartitionState::Starting
         }
-        (_, None) => OwnershipStatus::Unowned,
+        (_, None) => PartitionState::Unowned,
         // A handoff is being abandoned or the partition released. Requests are parked until the store confirms it.
         (phase, Some(id)) if state.is_me(id) && !matches!(phase, PartitionPhase::Serving { .. }) => {
-            OwnershipStatus::Starting
+            PartitionState::Starting
         }
         // An earlier incarnation of this node.
-        (_, Some(id)) if id.node == state.identity.node && !state.is_me(id) => OwnershipStatus::Orphaned,
+        (_, Some(id)) if id.node == state.identity.node && !state.is_me(id) => PartitionState::Orphaned,
         // Restored after metadata loss. The plan that lists its owner may be a restored one too.
         (_, Some(_)) if claim.is_some_and(|claim| claim.generation < state.identity.generation) => {
-            OwnershipStatus::Orphaned
+            PartitionState::Orphaned
         }
         // The owner is gone according to the plan, or to its lease if no plan says so yet.
         (_, Some(id)) if !state.is_me(id) && (state.view.is_gone(id) || !state.view.is_planned(id)) => {
-            OwnershipStatus::Orphaned
+            PartitionState::Orphaned
         }
         // The successor serves only after it has recovered the other replicas' writes.
-        (_, Some(_)) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => OwnershipStatus::Starting,
-        (_, Some(_)) => OwnershipStatus::Serving,
-    };
-
-    (holder.map(|id| id.node.clone()), epoch, status)
+        (_, Some(_)) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => PartitionState::Starting,
+        (_, Some(_)) => PartitionState::Serving,
+    }
 }
 
 /// The replication factor, limited to the number of members that are not draining. One if any member does not
@@ -489,11 +509,11 @@ fn attainable_replicas(view: &View) -> usize {
     view.config_in_force().factor().get().min(staying)
 }
 
-fn move_reports(state: &MachineState) -> Vec<MoveReport> {
-    let report = |partition: PartitionId| match &state.slot(partition).phase {
-        PartitionPhase::Moving(handoff) => Some(MoveReport {
+fn move_statuses(state: &MachineState) -> Vec<MoveStatus> {
+    let status = |partition: PartitionId| match &state.slot(partition).phase {
+        PartitionPhase::Moving(handoff) => Some(MoveStatus {
             partition,
-            to: handoff.to.as_ref().map(|id| id.node.clone()),
+            to: handoff.to.as_ref()?.node.clone(),
             step: match handoff.step {
                 HandoffStep::Refilling { .. } => "refilling",
                 HandoffStep::Parking { .. } => "parking",
@@ -506,10 +526,5 @@ fn move_reports(state: &MachineState) -> Vec<MoveReport> {
         _ => None,
     };
 
-    state.identity.partitions.ids().filter_map(report).collect()
-}
-
-/// How long this node may act without a further heartbeat.
-fn lease_margin(state: &MachineState) -> Duration {
-    state.lease.as_ref().map_or(Duration::ZERO, |lease| lease.act_until(&state.timing).since(state.now))
+    state.identity.partitions.ids().filter_map(status).collect()
 }

@@ -12,7 +12,7 @@ use super::members::LiveMember;
 use crate::coord::{MemberState, PlanRecord, PlanReservation};
 use crate::ring::event::{Event, ReservationEnd};
 use crate::ring::machine::state::{Absence, Coordination, MachineState};
-use crate::ring::report::ReservationReport;
+use crate::ring::status::ReservationStatus;
 use crate::ring::view::View;
 use crate::types::{NodeId, NodeName, PartitionId, Time};
 
@@ -155,17 +155,20 @@ pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> {
 }
 
 /// Reports the reservations of nodes that have not returned.
-pub(crate) fn reports(state: &MachineState) -> Vec<ReservationReport> {
+pub(crate) fn statuses(state: &MachineState) -> Vec<ReservationStatus> {
     let vacant =
         current_reservations(state).iter().filter(|reservation| has_returned(&state.view, reservation) != Some(true));
-    let report = |reservation: &PlanReservation| ReservationReport {
-        node: reservation.id.node.clone(),
-        places: reservation.partitions.len(),
-        remaining: deadline(&state.coordination, reservation)
-            .map_or(Duration::from_millis(reservation.return_ms), |at| at.since(state.now)),
+    let status = |reservation: &PlanReservation| {
+        // The whole duration remains while the node has not left yet.
+        let remaining = deadline(&state.coordination, reservation)
+            .map_or(Duration::from_millis(reservation.return_ms), |at| at.since(state.now));
+
+        // Rounded to milliseconds.
+        let remaining_seconds = (remaining.as_secs_f64() * 1000.0).round() / 1000.0;
+        ReservationStatus { node: reservation.id.node.clone(), places: reservation.partitions.len(), remaining_seconds }
     };
 
-    vacant.map(report).collect()
+    vacant.map(status).collect()
 }
 
 /// The partitions of which the plan assigns `name` a replica.

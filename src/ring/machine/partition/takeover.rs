@@ -40,7 +40,7 @@ use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
 use crate::ring::machine::pacing;
 use crate::ring::machine::state::{MachineState, Stage};
-use crate::ring::report::{PartitionWait, Wait, WaitReport};
+use crate::ring::status::{PartitionWait, WaitKind};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time};
@@ -515,26 +515,27 @@ pub(crate) fn wait_of(state: &MachineState, partition: PartitionId) -> Option<Pa
         let remaining = listed.remaining_wait();
 
         if listed.has_survivor() {
-            return is_waiting.then(|| PartitionWait::SecondNode { awaited: listed.absent(), remaining });
+            return is_waiting
+                .then(|| PartitionWait { absent: listed.absent(), kind: WaitKind::SecondNode { remaining } });
         }
 
         if is_waiting && let Some(left) = remaining {
-            return Some(PartitionWait::Lost(WaitReport { wait: Wait::EmptyStart { left }, lost: listed.absent() }));
+            return Some(PartitionWait { absent: listed.absent(), kind: WaitKind::EmptyStart { left } });
         }
 
         // Do not name a node that is back without its data.
         if !listed.absent().is_empty()
-            && let Some(report) = loss_report(state, partition)
+            && let Some(wait) = wait_after_loss(state, partition)
         {
-            return Some(PartitionWait::Lost(WaitReport { lost: listed.absent(), ..report }));
+            return Some(PartitionWait { absent: listed.absent(), ..wait });
         }
     }
 
-    loss_report(state, partition).map(PartitionWait::Lost)
+    wait_after_loss(state, partition)
 }
 
 /// The wait of a partition whose claim names only replicas that are gone.
-fn loss_report(state: &MachineState, partition: PartitionId) -> Option<WaitReport> {
+fn wait_after_loss(state: &MachineState, partition: PartitionId) -> Option<PartitionWait> {
     let seen = state.view.claims.get(&partition)?;
     let claim = &seen.record;
     let gone = |id: &NodeId| state.view.plan_says_gone(id);
@@ -553,7 +554,7 @@ fn loss_report(state: &MachineState, partition: PartitionId) -> Option<WaitRepor
     }
 
     if waits_for_operators(state) {
-        return Some(WaitReport { wait: Wait::Acceptance, lost });
+        return Some(PartitionWait { absent: lost, kind: WaitKind::Acceptance });
     }
 
     let (_, ends_at) = state
@@ -564,7 +565,7 @@ fn loss_report(state: &MachineState, partition: PartitionId) -> Option<WaitRepor
 
     let left = ends_at.since(state.now);
     let waits = !ends_with_owner(state, claim) && !left.is_zero();
-    waits.then_some(WaitReport { wait: Wait::EmptyStart { left }, lost })
+    waits.then_some(PartitionWait { absent: lost, kind: WaitKind::EmptyStart { left } })
 }
 
 /// Whether replication is active and an operator must accept any data loss.

@@ -112,7 +112,7 @@ fn a_node_that_fails_while_it_is_held_back_is_never_planned_and_is_named() {
     ring.join_and_crash(2);
     assert_eq!(ring.alert(), None);
 
-    let version = ring.harness.machine.brief_report().plan_version;
+    let version = ring.harness.machine.plan_version();
 
     for _ in 0..3 {
         ring.announce();
@@ -121,7 +121,7 @@ fn a_node_that_fails_while_it_is_held_back_is_never_planned_and_is_named() {
     }
 
     ring.announce();
-    assert_eq!(ring.harness.machine.brief_report().plan_version, version);
+    assert_eq!(ring.harness.machine.plan_version(), version);
 
     let alert = "n2 failed 5 times in a row soon after it started, and gets no partitions for 12.8s";
     assert_eq!(ring.alert().as_deref(), Some(alert));

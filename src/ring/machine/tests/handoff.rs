@@ -4,7 +4,7 @@ use super::harness::{Harness, LEASE_MS, claim, id, lease, member, no_response, p
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
-use crate::ring::report::OwnershipStatus;
+use crate::ring::status::PartitionState;
 use crate::types::{Epoch, PartitionId};
 
 const HELD: ClaimState = ClaimState::Held;
@@ -52,8 +52,8 @@ pub(super) fn rejected(epoch: u64) -> Input {
 }
 
 /// The status of partition 0 in this node's report.
-fn status(harness: &Harness) -> OwnershipStatus {
-    harness.machine.report().partitions[0].2
+fn status(harness: &Harness) -> PartitionState {
+    harness.machine.partition_state(PartitionId::new(0))
 }
 
 /// Runs a handoff up to the offer. Also returns the claim's revision.
@@ -124,11 +124,11 @@ fn an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided() 
     let (mut harness, _) = offered();
     harness.feed(rejected(4));
     harness.fail("own.0", no_response());
-    assert_eq!(status(&harness), OwnershipStatus::Starting, "its claim still names this node, which parks requests");
+    assert_eq!(status(&harness), PartitionState::Starting, "its claim still names this node, which parks requests");
 
     harness.see(claim(0, id("n1", 1), 5, HELD));
     assert_eq!(harness.hook(Ok(())), ["serve 0 e5"]);
-    assert_eq!(status(&harness), OwnershipStatus::Serving);
+    assert_eq!(status(&harness), PartitionState::Serving);
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn a_failed_on_own_releases_the_partition_and_excludes_it_temporarily() {
     let failed = harness.hook(Err("no disk"));
     assert_eq!(failed[..2], ["park 0 e4", "revoke 0"]);
     assert!(failed[2].ends_with("n1#1 e4 Released"), "{failed:?}");
-    assert_eq!(status(&harness), OwnershipStatus::Starting, "nobody serves it while it is released");
+    assert_eq!(status(&harness), PartitionState::Starting, "nobody serves it while it is released");
 
     let released = harness.ack("own.0");
     assert_eq!(released[..3], ["forward 0", "unsubscribe 0", "discard 0"]);

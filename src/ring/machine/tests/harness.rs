@@ -18,6 +18,7 @@ use crate::ring::io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId, R
 use crate::ring::machine::Machine;
 use crate::ring::machine::generation::restore::{self, Inheritance};
 use crate::ring::machine::lifecycle::shutdown;
+use crate::ring::machine::state::PartitionPhase;
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, PreviousMembership, Timing};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
@@ -26,6 +27,23 @@ use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCo
 pub(super) const LEASE_MS: u64 = 1200;
 /// Time between heartbeats.
 pub(super) const HEARTBEAT_MS: u64 = LEASE_MS / 6;
+
+/// Why a node has not come to rest, as the rest of a sentence about it.
+pub(super) fn unsettled_reason(machine: &Machine) -> Option<String> {
+    let state = &machine.state;
+    if state.is_draining() {
+        return Some("still drains".to_owned());
+    }
+
+    if !state.has_joined() || !state.may_act() {
+        return Some("has not joined, or is suspended".to_owned());
+    }
+
+    state.identity.partitions.ids().find_map(|partition| match &state.slot(partition).phase {
+        PartitionPhase::Moving(handoff) => Some(format!("moves partition {partition}: {handoff:?}")),
+        _ => None,
+    })
+}
 
 /// A write whose result has not been delivered yet.
 #[derive(Debug, Clone)]

@@ -12,7 +12,7 @@ use crate::coord::{
 };
 use crate::ring::io::{Input, YieldCause};
 use crate::ring::machine::generation::restore;
-use crate::ring::report::PartitionWait;
+use crate::ring::status::{PartitionWait, WaitKind};
 use crate::types::{Consistency, Epoch, Generation, Incarnation, NodeId, PartitionId, Version};
 
 const PARTITION: PartitionId = PartitionId::new(0);
@@ -110,7 +110,8 @@ fn written(harness: &Harness) -> (Vec<NodeId>, Vec<NodeId>) {
 }
 
 fn waiting_for(nodes: &[&str], remaining: Option<Duration>) -> Option<PartitionWait> {
-    Some(PartitionWait::SecondNode { awaited: nodes.iter().map(|node| name(node)).collect(), remaining })
+    let absent = nodes.iter().map(|node| name(node)).collect();
+    Some(PartitionWait { absent, kind: WaitKind::SecondNode { remaining } })
 }
 
 #[test]

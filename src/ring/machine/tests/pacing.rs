@@ -171,7 +171,10 @@ fn while_partitions_are_queued_learners_share_one_write_unless_one_takes_a_lease
     caught_up(&mut harness, 0, "n3");
     caught_up(&mut harness, 1, "n3");
 
-    let pending_set = |harness: &Harness, partition| harness.machine.copies_report(PartitionId::new(partition)).pending;
+    let pending_set = |harness: &Harness, partition| {
+        let change = harness.machine.state.slot(PartitionId::new(partition)).replication.change.as_ref()?;
+        Some(Vec::from_iter(change.claim.replicas.iter().map(|id| id.node.clone())))
+    };
     assert_eq!(pending_set(&harness, 0), None);
 
     caught_up(&mut harness, 0, "n4");

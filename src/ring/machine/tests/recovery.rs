@@ -7,7 +7,7 @@ use super::replica_set::{HELD, all, claim, plan_with_row, planned, ring};
 use crate::coord::{CasError, ClaimState, Lease, LeaseState, Member, MemberState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
-use crate::ring::report::{Wait, WaitReport};
+use crate::ring::status::{PartitionWait, WaitKind};
 use crate::types::guard::{Guard, without};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId};
 
@@ -167,8 +167,8 @@ fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_acc
     // If merely isolated from the store, the old set may keep serving for ten leases.
     assert_eq!(harness.events, [Event::StartsEmptyLater { partition: PARTITION, after: EMPTY_START_DELAY }]);
     let lost: Vec<NodeName> = set.iter().map(|id| id.node.clone()).collect();
-    let waits = |harness: &Harness| harness.machine.report().waits;
-    let left = |left| vec![(PARTITION, WaitReport { wait: Wait::EmptyStart { left }, lost: lost.clone() })];
+    let waits = |harness: &Harness| harness.machine.partition_waits();
+    let left = |left| vec![(PARTITION, PartitionWait { absent: lost.clone(), kind: WaitKind::EmptyStart { left } })];
     assert_eq!(waits(&harness), left(EMPTY_START_DELAY));
 
     advance(&mut harness, 11 * LEASE_MS - 1);
@@ -209,7 +209,10 @@ fn with_on_loss_wait_a_lost_partition_waits_and_is_reported_once() {
 
     advance(&mut harness, 12 * LEASE_MS);
     let lost = set.iter().map(|id| id.node.clone()).collect();
-    assert_eq!(harness.machine.report().waits, [(PARTITION, WaitReport { wait: Wait::Acceptance, lost })]);
+    assert_eq!(
+        harness.machine.partition_waits(),
+        [(PARTITION, PartitionWait { absent: lost, kind: WaitKind::Acceptance })]
+    );
 
     harness.see(planned(4, &all(), &gone, "n1,n3", RingConfig::default()));
     assert_eq!(claims(&harness), 1, "accepted now, and an isolated set can no longer be serving");

@@ -3,29 +3,30 @@
 use super::handoff::ring_of_two;
 use super::harness::{Harness, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, LeaseState};
-use crate::ring::report::OwnershipStatus;
+use crate::ring::status::PartitionState;
+use crate::types::PartitionId;
 
 #[test]
 fn a_partition_is_not_reported_as_serving_while_its_owner_is_recovering_or_evicted() {
     let mut harness = Harness::joined(1, ring_of_two("n2", "n2"));
-    let status = |harness: &Harness| harness.machine.report().partitions[0].2;
-    assert_eq!(status(&harness), OwnershipStatus::Serving);
+    let status = |harness: &Harness| harness.machine.partition_state(PartitionId::new(0));
+    assert_eq!(status(&harness), PartitionState::Serving);
 
     harness.see(claim(0, id("n2", 1), 4, ClaimState::Recovering));
-    assert_eq!(status(&harness), OwnershipStatus::Starting);
+    assert_eq!(status(&harness), PartitionState::Starting);
 
     harness.see(claim(0, id("n2", 1), 4, ClaimState::Held));
-    assert_eq!(status(&harness), OwnershipStatus::Serving);
+    assert_eq!(status(&harness), PartitionState::Serving);
 
     // The plan still lists `n2`.
     harness.see(lease("n2", 1, 2, LeaseState::Evicted));
-    assert_eq!(status(&harness), OwnershipStatus::Orphaned);
+    assert_eq!(status(&harness), PartitionState::Orphaned);
 }
 
 #[test]
 fn the_youngest_member_is_unreachable_once_the_plan_drops_it_although_its_lease_is_not_watched() {
     let mut harness = Harness::joined(1, ring_of_two("n2", "n2"));
-    let state = |harness: &Harness| harness.machine.report().members.last().unwrap().state;
+    let state = |harness: &Harness| harness.machine.members().last().unwrap().state;
     let members = [(id("n2", 1), 1), (id("n3", 1), 9000)];
 
     harness.see(member("n3", 1, 9000));

@@ -150,9 +150,9 @@ fn a_node_that_drains_to_return_is_not_replaced_before_its_delay() {
     live_until(&mut harness, end - 1, &NODES);
     assert!(harness.pending.is_empty(), "{:?}", harness.pending);
 
-    let report = harness.machine.report().places_kept;
+    let report = harness.machine.reservations();
     assert_eq!((report[0].node.as_str(), report[0].places), ("n3", places));
-    assert_eq!(report[0].remaining.as_millis(), 1);
+    assert_eq!(report[0].remaining_seconds, 0.001);
 
     live_until(&mut harness, end, &NODES);
     let after = planned(&mut harness);
@@ -180,7 +180,7 @@ fn a_node_that_returns_in_time_regains_its_assignments() {
     assert_only_without(&after_return, &left, "n3");
     assert_eq!(after_return.kept, left.kept, "it has not caught up yet");
     assert!(harness.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::Returned }));
-    assert!(harness.machine.report().places_kept.is_empty());
+    assert!(harness.machine.reservations().is_empty());
 
     // Recompute as a new coordinator would. The node has no in-sync replica, but keeps its assignments.
     harness.machine.state.coordination.unconstrained_plan_revision = None;

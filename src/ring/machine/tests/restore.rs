@@ -118,5 +118,5 @@ fn a_service_without_replication_has_nothing_to_restore() {
     let mut harness = Harness::after_reset(1);
     harness.remember(MetadataBackup::default());
     assert!(restore::is_finished(&harness.machine.state));
-    assert_eq!(harness.machine.waits(PartitionId::new(0)), None);
+    assert_eq!(harness.machine.partition_wait(PartitionId::new(0)), None);
 }

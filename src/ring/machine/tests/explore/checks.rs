@@ -2,6 +2,8 @@
 
 use super::state::{PARTITIONS, State};
 use crate::coord::{Key, Record};
+use crate::ring::machine::tests::harness;
+use crate::ring::status::WaitKind;
 use crate::types::PartitionId;
 
 impl State {
@@ -35,9 +37,8 @@ impl State {
         live().next()?;
 
         for node in live() {
-            let report = node.machine.as_ref()?.report();
-            if !report.joined || report.suspended || report.draining || !report.moves.is_empty() {
-                return Some(format!("{} has not joined, is suspended, drains, or moves a partition", node.name));
+            if let Some(reason) = harness::unsettled_reason(node.machine.as_ref()?) {
+                return Some(format!("{} {reason}", node.name));
             }
         }
 
@@ -51,8 +52,8 @@ impl State {
         };
 
         // The wait before an empty start is too long for the model.
-        if self.nodes.iter().filter_map(|node| node.machine.as_ref()).any(|machine| machine.waits(partition).is_some())
-        {
+        let mut waits = self.nodes.iter().filter_map(|node| node.machine.as_ref()?.partition_wait(partition));
+        if waits.any(|wait| !matches!(wait.kind, WaitKind::SecondNode { .. })) {
             return None;
         }
 

@@ -7,6 +7,7 @@ use super::process::WorldProcess;
 use super::store::WorldStore;
 use super::{LEASE, World};
 use crate::coord::{Claim, Key, Lease, LeaseState, Record, RingConfig};
+use crate::ring::machine::tests::harness;
 use crate::types::{NodeName, PartitionId};
 
 pub(super) use super::super::invariants::{Checked, Checker};
@@ -78,17 +79,12 @@ impl World {
     pub(super) fn unsettled_reason(&self) -> Option<String> {
         let live: Vec<&WorldProcess> = self.processes.iter().filter(|process| process.machine.is_some()).collect();
         for process in &live {
-            let report = process.machine.as_ref()?.report();
-            if process.draining || report.draining {
+            if process.draining {
                 return Some(format!("{} still drains", process.name));
             }
 
-            if !report.joined || report.suspended {
-                return Some(format!("{} has not joined, or is suspended", process.name));
-            }
-
-            if let Some(moving) = report.moves.first() {
-                return Some(format!("{}: {moving:?}", process.name));
+            if let Some(reason) = harness::unsettled_reason(process.machine.as_ref()?) {
+                return Some(format!("{} {reason}", process.name));
             }
         }
 

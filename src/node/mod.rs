@@ -32,13 +32,15 @@ pub use crate::coord::StoreError;
 pub use crate::ring::Event;
 #[cfg(feature = "http")]
 pub(crate) use crate::ring::MemberChange;
+#[cfg(feature = "testing")]
+pub(crate) use base::NodeSettings;
 pub use base::{
-    CatchUpProgress, FullSyncLimits, InitialRingSettings, LaterAnswer, LearnerStatus, LossWait, LossWaitKind,
-    MemberStatus, MoveStatus, NodeParts, PartitionLearner, PartitionState, PartitionStatus, Phase, RejoinSettings,
-    ReservationStatus, RingShape, ShortOfMemory, Status, Suspended,
+    CatchUpProgress, DEFAULT_LEASE, FullSyncLimits, InitialRingSettings, LaterAnswer, LearnerStatus, LossWait,
+    LossWaitKind, MemberStatus, MoveStatus, NodeParts, PartitionLearner, PartitionState, PartitionStatus, Phase,
+    RejoinSettings, ReservationStatus, RingShape, ShortOfMemory, Status, Suspended,
 };
 pub use driver::NodeError;
-pub use handle::{DEFAULT_LEASE, NodeBuilder, Queries, Ring, StartError, WeakRing};
+pub use handle::{NodeBuilder, Queries, Ring, StartError, WeakRing};
 pub use membership::MetaError;
 #[cfg(feature = "cli")]
 pub(crate) use persistence::UnusedFiles;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::clock::{Boot, SimulatedClock};
 use super::observer::Observer;
 use super::ring::TestRing;
-use crate::node::{DEFAULT_LEASE, FullSyncLimits, RejoinSettings};
+use crate::node::{FullSyncLimits, NodeSettings, RejoinSettings};
 use crate::ring::Timing;
 use crate::rpc::server::ServerLimits;
 use crate::types::{KeyHash, NodeName, PartitionCount, RingName};
@@ -34,12 +34,8 @@ const DEFAULT_STORE_DELAY: Duration = Duration::from_millis(1);
 #[derive(Clone)]
 pub struct TestRingBuilder {
     pub(super) name: RingName,
-    pub(super) partitions: PartitionCount,
-    pub(super) key_hash: KeyHash,
-    pub(super) timing: Timing,
-    pub(super) full_sync_limits: FullSyncLimits,
-    pub(super) rejoin_settings: RejoinSettings,
-    pub(super) checkpoint_interval: Option<Duration>,
+    /// Each [`TestNode`] has its own zone, weight and limits.
+    pub(super) node: NodeSettings,
     pub(super) seed: u64,
     pub(super) store_delay: Duration,
     pub(super) observer: Option<Arc<dyn Observer>>,
@@ -49,12 +45,7 @@ impl Default for TestRingBuilder {
     fn default() -> Self {
         Self {
             name: ring_name("test-ring"),
-            partitions: partition_count(DEFAULT_PARTITIONS),
-            key_hash: KeyHash::default(),
-            timing: Timing::for_lease(DEFAULT_LEASE),
-            full_sync_limits: FullSyncLimits::default(),
-            rejoin_settings: RejoinSettings::default(),
-            checkpoint_interval: None,
+            node: NodeSettings { partitions: partition_count(DEFAULT_PARTITIONS), ..NodeSettings::default() },
             seed: 1,
             store_delay: DEFAULT_STORE_DELAY,
             observer: None,
@@ -79,49 +70,49 @@ impl TestRingBuilder {
     /// If the count is out of range.
     #[must_use]
     pub fn partitions(mut self, count: u16) -> Self {
-        self.partitions = partition_count(count);
+        self.node.partitions = partition_count(count);
         self
     }
 
     /// Sets how keys map to partitions. The default is the same as in production.
     #[must_use]
     pub fn key_hash(mut self, key_hash: KeyHash) -> Self {
-        self.key_hash = key_hash;
+        self.node.key_hash = key_hash;
         self
     }
 
     /// Sets the lease duration, 3 s by default, and resets all timeouts to match it. See [`TestRingBuilder::timing`].
     #[must_use]
     pub fn lease(mut self, lease: Duration) -> Self {
-        self.timing = Timing::for_lease(lease);
+        self.node.timing = Timing::for_lease(lease);
         self
     }
 
     /// Sets all timeouts, including those of hooks.
     #[must_use]
     pub fn timing(mut self, timing: Timing) -> Self {
-        self.timing = timing;
+        self.node.timing = timing;
         self
     }
 
     /// Sets the limits on the number and rate of full syncs.
     #[must_use]
     pub fn full_sync_limits(mut self, limits: FullSyncLimits) -> Self {
-        self.full_sync_limits = limits;
+        self.node.full_sync_limits = limits;
         self
     }
 
     /// Sets how the ring handles nodes that return after a short absence.
     #[must_use]
     pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
-        self.rejoin_settings = settings;
+        self.node.rejoin_settings = settings;
         self
     }
 
     /// Makes running nodes persist their replicas at this interval, in the real directory [`RejoinSettings::keep`].
     #[must_use]
     pub fn keep_every(mut self, interval: Option<Duration>) -> Self {
-        self.checkpoint_interval = interval;
+        self.node.checkpoint_interval = interval;
         self
     }
 
@@ -161,7 +152,7 @@ impl fmt::Debug for TestRingBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TestRingBuilder")
             .field("name", &self.name)
-            .field("partitions", &self.partitions)
+            .field("partitions", &self.node.partitions)
             .field("seed", &self.seed)
             .finish_non_exhaustive()
     }

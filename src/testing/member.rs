@@ -14,15 +14,12 @@ use super::link::Link;
 use super::observer::{NodeProcess, Observed, ProcessChange};
 use super::store_connection::{DelayRange, SimulatedStore, StoreConnection};
 use crate::coord::mem::MemStore;
-use crate::node::{InitialRingSettings, NodeParts, Ring};
+use crate::node::{NodeParts, Ring};
 use crate::rpc::Message;
 use crate::rpc::mem::{MemBus, MemSwitch, Tap};
 use crate::rpc::server::RequestObserver;
 use crate::service::Service;
 use crate::types::{PartitionId, Process, RandomSource};
-
-/// Limit on incoming handoff state per node, the same as in production.
-const STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Index of the data connection in the per-connection arrays of [`NodeControls`].
 pub(super) const DATA: usize = 0;
@@ -138,11 +135,11 @@ pub(super) fn build_fakes(
         node: node.name,
         zone: node.zone,
         weight: node.weight,
-        http: None,
-        partitions: settings.partitions,
-        key_hash: settings.key_hash,
-        created_with: InitialRingSettings::default(),
-        timing: settings.timing.clone(),
+        http: settings.node.http.clone(),
+        partitions: settings.node.partitions,
+        key_hash: settings.node.key_hash,
+        created_with: settings.node.initial_settings,
+        timing: settings.node.timing.clone(),
         service,
         store: Arc::new(simulated_store(DATA, Some(bus.clone()))),
         heartbeat_store: Arc::new(simulated_store(HEARTBEAT, None)),
@@ -153,10 +150,10 @@ pub(super) fn build_fakes(
         chance: rng,
         limits: node.limits,
         observer: Arc::new(ParkedReporter { env: Arc::clone(env), by: node_process.clone() }),
-        staging_bytes: STAGING_BYTES,
-        copying: settings.full_sync_limits,
-        returning: settings.rejoin_settings.clone(),
-        queries: Vec::new(),
+        staging_bytes: settings.node.staging_bytes,
+        copying: settings.node.full_sync_limits,
+        returning: settings.node.rejoin_settings.clone(),
+        queries: settings.node.queries.clone(),
     };
     let env = Arc::clone(env);
 

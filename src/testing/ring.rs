@@ -169,7 +169,7 @@ impl TestRing {
         let PendingNode { parts, mut controls } = pending;
         let name = parts.node.clone();
 
-        let ring = Ring::start_with_checkpoints(parts, self.settings.checkpoint_interval, None).await?;
+        let ring = Ring::start_with_checkpoints(parts, self.settings.node.checkpoint_interval, None).await?;
 
         // An outage may have begun or ended during startup, when the node was not yet in `members`.
         controls.set_outage(self.outage());
@@ -182,11 +182,11 @@ impl TestRing {
     }
 
     pub(crate) fn partition_count(&self) -> crate::types::PartitionCount {
-        self.settings.partitions
+        self.settings.node.partitions
     }
 
     pub(crate) fn has_write_ahead_log(&self) -> bool {
-        self.settings.checkpoint_interval.is_some() && self.settings.rejoin_settings.keep.is_some()
+        self.settings.node.checkpoint_interval.is_some() && self.settings.node.rejoin_settings.keep.is_some()
     }
 
     /// The clock that `node` will read, with its drift.
@@ -266,7 +266,7 @@ impl TestRing {
     /// # Panics
     /// After ten leases plus one minute of simulated time, with the unmet condition. See [`TestRing::settles_within`].
     pub async fn settled(&self) {
-        let within = self.settings.timing.lease * 10 + EXTRA_WAIT;
+        let within = self.settings.node.timing.lease * 10 + EXTRA_WAIT;
         if let Err(unsettled) = self.settles_within(within).await {
             panic!("{unsettled}");
         }
@@ -298,7 +298,7 @@ impl TestRing {
 
         let records = std::mem::take(&mut *self.records());
         let mut checker = settle::SettleCheck { store: self.store(), records };
-        let result = checker.check(self.settings.partitions, &nodes);
+        let result = checker.check(self.settings.node.partitions, &nodes);
 
         *self.records() = checker.records;
         result
@@ -307,7 +307,7 @@ impl TestRing {
     /// The owner and epoch of each partition, according to the store. Unowned partitions are omitted.
     pub async fn owners(&self) -> BTreeMap<PartitionId, (NodeName, Epoch)> {
         let mut owners = BTreeMap::new();
-        for partition in self.settings.partitions.ids() {
+        for partition in self.settings.node.partitions.ids() {
             if let Some(claim) = settle::claim(self.store(), partition).await
                 && let Some(holder) = claim.holder()
             {
@@ -320,8 +320,8 @@ impl TestRing {
 
     /// The partition of a key.
     pub fn partition_for(&self, key: &[u8]) -> PartitionId {
-        let key_hash: KeyHash = self.settings.key_hash;
-        key_hash.partition(key, self.settings.partitions)
+        let key_hash: KeyHash = self.settings.node.key_hash;
+        key_hash.partition(key, self.settings.node.partitions)
     }
 
     /// Drains a node as SIGTERM does, and waits until it has left.
@@ -338,7 +338,7 @@ impl TestRing {
             member.ring.clone()
         });
 
-        let limit = self.settings.timing.drain_timeout + EXTRA_WAIT;
+        let limit = self.settings.node.timing.drain_timeout + EXTRA_WAIT;
         let began = self.elapsed();
         let lease_key = Key::Lease(node_name(name)).text();
 
@@ -509,7 +509,7 @@ impl TestRing {
     /// The names of nodes that are running, or appear in a claim or the plan.
     pub(super) async fn names_in_use(&self) -> BTreeSet<NodeName> {
         let mut used: BTreeSet<NodeName> = self.nodes().into_iter().collect();
-        for partition in self.settings.partitions.ids() {
+        for partition in self.settings.node.partitions.ids() {
             used.extend(settle::claim(self.store(), partition).await.map(|claim| claim.owner.node));
         }
 

@@ -20,18 +20,16 @@ use crate::coord::nats::NatsStore;
 use crate::coord::nats::journal::JournalStream;
 use crate::health::{DEGRADED_ABOVE, Meter};
 use crate::journal::Journal;
-use crate::node::base::{FullSyncLimits, InitialRingSettings, NodeParts, RejoinSettings};
+use crate::node::base::{FullSyncLimits, InitialRingSettings, NodeParts, NodeSettings, RejoinSettings};
 use crate::node::driver::NodeError;
 use crate::node::membership::{MetaError, old_members, stream_check};
 use crate::node::persistence::check_writable;
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
-use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
+use crate::rpc::server::{RequestObserver, Unobserved};
 use crate::service::{JournalBuffer, Service};
 use crate::types::{BootClock, Clock, KeyHash, NodeName, PartitionCount, Process, RandomSource, RingName, spawn_boxed};
 
-/// Default duration of a node's lease.
-pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 /// Minimum heartbeat interval, because timers have millisecond resolution.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Delay between attempts to read the bucket at startup. An attempt may itself take seconds.
@@ -43,7 +41,6 @@ const REANNOUNCE_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from
 const FIXED_SUBSCRIPTIONS: usize = 10;
 /// A node must be able to subscribe to all partitions, or to this many: larger rings have many nodes.
 const REQUIRED_PARTITION_SUBSCRIPTIONS_MAX: usize = 256;
-const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a node could not be started.
 ///
@@ -111,23 +108,11 @@ pub struct NodeBuilder {
     nats: Nats,
     ring: RingName,
     node: NodeName,
-    zone: Option<String>,
-    weight: u32,
-    http: Option<String>,
-    partitions: PartitionCount,
-    key_hash: KeyHash,
+    settings: NodeSettings,
     kv_replicas: Option<usize>,
-    initial_settings: InitialRingSettings,
-    timing: Timing,
     clock: Arc<dyn Clock>,
-    limits: ServerLimits,
-    staging_bytes: usize,
-    full_sync_limits: FullSyncLimits,
-    rejoin_settings: RejoinSettings,
-    checkpoint_interval: Option<Duration>,
     journal_retention: Option<Duration>,
     degraded_above: Option<f64>,
-    queries: Vec<&'static str>,
     observer: Arc<dyn RequestObserver>,
 }
 
@@ -142,23 +127,11 @@ impl NodeBuilder {
             nats: nats.into(),
             ring,
             node,
-            zone: None,
-            weight: 1,
-            http: None,
-            partitions: PartitionCount::DEFAULT,
-            key_hash: KeyHash::default(),
+            settings: NodeSettings::default(),
             kv_replicas: None,
-            initial_settings: InitialRingSettings::default(),
-            timing: Timing::for_lease(DEFAULT_LEASE),
             clock: Arc::new(BootClock),
-            limits: ServerLimits::default(),
-            staging_bytes: DEFAULT_STAGING_BYTES,
-            full_sync_limits: FullSyncLimits::default(),
-            rejoin_settings: RejoinSettings::default(),
-            checkpoint_interval: None,
             journal_retention: None,
             degraded_above: Some(DEGRADED_ABOVE),
-            queries: Vec::new(),
             observer: Arc::new(Unobserved),
         }
     }
@@ -166,28 +139,28 @@ impl NodeBuilder {
     /// The node's failure zone; none by default. A partition's replicas are placed in different zones where possible.
     #[must_use]
     pub fn zone(mut self, zone: Option<String>) -> Self {
-        self.zone = zone;
+        self.settings.zone = zone;
         self
     }
 
     /// Share of partitions relative to other nodes; 1 by default.
     #[must_use]
     pub fn weight(mut self, weight: u32) -> Self {
-        self.weight = weight;
+        self.settings.weight = weight;
         self
     }
 
     /// This process's HTTP address, shown in member listings.
     #[must_use]
     pub fn http(mut self, address: Option<String>) -> Self {
-        self.http = address;
+        self.settings.http = address;
         self
     }
 
     /// Number of partitions; 64 by default. It must match the ring's, unless this node creates the ring.
     #[must_use]
     pub fn partitions(mut self, partitions: PartitionCount) -> Self {
-        self.partitions = partitions;
+        self.settings.partitions = partitions;
         self
     }
 
@@ -195,7 +168,7 @@ impl NodeBuilder {
     /// ring.
     #[must_use]
     pub fn key_hash(mut self, key_hash: KeyHash) -> Self {
-        self.key_hash = key_hash;
+        self.settings.key_hash = key_hash;
         self
     }
 
@@ -209,14 +182,14 @@ impl NodeBuilder {
     /// Initial replication settings, if this node creates the ring. Use [`admin`](crate::admin) to change them later.
     #[must_use]
     pub fn initial_settings(mut self, settings: InitialRingSettings) -> Self {
-        self.initial_settings = settings;
+        self.settings.initial_settings = settings;
         self
     }
 
-    /// The lease duration and other timeouts; by default, those for [`DEFAULT_LEASE`].
+    /// The lease duration and other timeouts; by default, those for [`DEFAULT_LEASE`](crate::node::DEFAULT_LEASE).
     #[must_use]
     pub fn timing(mut self, timing: Timing) -> Self {
-        self.timing = timing;
+        self.settings.timing = timing;
         self
     }
 
@@ -231,28 +204,28 @@ impl NodeBuilder {
     /// is unknown. Each caller has a timeout of its own.
     #[must_use]
     pub fn call_timeout(mut self, timeout: Duration) -> Self {
-        self.limits.execution = timeout;
+        self.settings.limits.execution = timeout;
         self
     }
 
     /// Maximum bytes of partition state that this node buffers while receiving handoffs; 256 MiB by default.
     #[must_use]
     pub fn staging_bytes(mut self, bytes: usize) -> Self {
-        self.staging_bytes = bytes;
+        self.settings.staging_bytes = bytes;
         self
     }
 
     /// Limits on the full syncs that this node sends.
     #[must_use]
     pub fn full_sync_limits(mut self, limits: FullSyncLimits) -> Self {
-        self.full_sync_limits = limits;
+        self.settings.full_sync_limits = limits;
         self
     }
 
     /// Settings for nodes that return after a short absence, including this one.
     #[must_use]
     pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
-        self.rejoin_settings = settings;
+        self.settings.rejoin_settings = settings;
         self
     }
 
@@ -261,7 +234,7 @@ impl NodeBuilder {
     /// the default, replicas are saved only when the node drains. The program's flag for this is `--snapshot-interval`.
     #[must_use]
     pub fn keep_every(mut self, interval: Option<Duration>) -> Self {
-        self.checkpoint_interval = interval;
+        self.settings.checkpoint_interval = interval;
         self
     }
 
@@ -291,7 +264,7 @@ impl NodeBuilder {
     /// Names of the queries that this node responds to itself. See [`Queries`](crate::node::Queries).
     #[must_use]
     pub fn queries(mut self, queries: Vec<&'static str>) -> Self {
-        self.queries = queries;
+        self.settings.queries = queries;
         self
     }
 
@@ -302,7 +275,7 @@ impl NodeBuilder {
     pub async fn start(self, service: Arc<dyn Service>) -> Result<Ring, StartError> {
         self.check()?;
 
-        if let Some(folder) = self.rejoin_settings.keep.clone()
+        if let Some(folder) = self.settings.rejoin_settings.keep.clone()
             && service.replicates()
         {
             check_data_dir(folder).await?;
@@ -311,11 +284,12 @@ impl NodeBuilder {
         let nats = self.connections().await?;
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().startup_timeout();
-        let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
+        let operations: Vec<&str> =
+            service.operations().into_iter().chain(self.settings.queries.iter().copied()).collect();
 
         // A JetStream stream that captured the ring's subjects would reply to requests before the nodes do.
         stream_check::ensure_absent(nats.data(), &self.ring, &operations).await?;
-        let partitions = usize::from(self.partitions.get()).min(REQUIRED_PARTITION_SUBSCRIPTIONS_MAX);
+        let partitions = usize::from(self.settings.partitions.get()).min(REQUIRED_PARTITION_SUBSCRIPTIONS_MAX);
         nats.check_subscription_limit(FIXED_SUBSCRIPTIONS + operations.len() + partitions).await?;
 
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
@@ -330,13 +304,13 @@ impl NodeBuilder {
         let parts = NodeParts {
             ring: self.ring,
             node: self.node,
-            zone: self.zone,
-            weight: self.weight,
-            http: self.http,
-            partitions: self.partitions,
-            key_hash: self.key_hash,
-            created_with: self.initial_settings,
-            timing: self.timing,
+            zone: self.settings.zone,
+            weight: self.settings.weight,
+            http: self.settings.http,
+            partitions: self.settings.partitions,
+            key_hash: self.settings.key_hash,
+            created_with: self.settings.initial_settings,
+            timing: self.settings.timing,
             service,
             store: Arc::new(store),
             heartbeat_store: Arc::new(heartbeat_store),
@@ -345,11 +319,11 @@ impl NodeBuilder {
             clock: self.clock,
             process: Process::real(),
             chance: RandomSource::real(),
-            limits: self.limits,
-            staging_bytes: self.staging_bytes,
-            copying: self.full_sync_limits,
-            returning: self.rejoin_settings,
-            queries: self.queries,
+            limits: self.settings.limits,
+            staging_bytes: self.settings.staging_bytes,
+            copying: self.settings.full_sync_limits,
+            returning: self.settings.rejoin_settings,
+            queries: self.settings.queries,
             observer,
         };
 
@@ -357,7 +331,8 @@ impl NodeBuilder {
         retry_until(deadline, check_members).await?;
 
         let network = NodeNetwork::new(nats.clone());
-        let start = || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval, Some(network.clone()));
+        let start =
+            || Ring::start_with_checkpoints(parts.clone(), self.settings.checkpoint_interval, Some(network.clone()));
         let ring = retry_until(deadline, start).await?;
 
         ring.spawn_background("network", network.run(ring.inner.view.clone(), ring.inner.router.table().clone()));
@@ -406,16 +381,16 @@ impl NodeBuilder {
     }
 
     pub(crate) fn execution_timeout(&self) -> Duration {
-        self.limits.execution
+        self.settings.limits.execution
     }
 
     pub(crate) fn partition_count(&self) -> PartitionCount {
-        self.partitions
+        self.settings.partitions
     }
 
     /// Gives each hook, and a drain that waits for one, this much more time.
     pub(crate) fn extend_hook_limit(mut self, extra: Duration) -> Self {
-        self.timing.extend_hook_limit(extra);
+        self.settings.timing.extend_hook_limit(extra);
         self
     }
 
@@ -426,42 +401,42 @@ impl NodeBuilder {
     /// Makes a data directory, given here or earlier, imply a write-ahead log and waiting for lost partitions, unless
     /// those are set.
     pub(crate) fn with_write_ahead_log(mut self, directory: Option<std::path::PathBuf>, interval: Duration) -> Self {
-        self.rejoin_settings.keep = directory.or(self.rejoin_settings.keep);
+        self.settings.rejoin_settings.keep = directory.or(self.settings.rejoin_settings.keep);
 
         if self.has_data_dir() {
-            self.checkpoint_interval.get_or_insert(interval);
-            self.initial_settings.on_loss.get_or_insert(crate::types::OnLoss::Wait);
+            self.settings.checkpoint_interval.get_or_insert(interval);
+            self.settings.initial_settings.on_loss.get_or_insert(crate::types::OnLoss::Wait);
         }
 
         self
     }
 
     pub(crate) fn has_data_dir(&self) -> bool {
-        self.rejoin_settings.keep.is_some()
+        self.settings.rejoin_settings.keep.is_some()
     }
 
     /// Lets `nats-ring status` read the node's alerts and load, unless the application has its own queries.
     pub(crate) fn with_default_queries(self) -> Self {
-        if self.queries.is_empty() { self.queries(vec![ALERTS_QUERY]) } else { self }
+        if self.settings.queries.is_empty() { self.queries(vec![ALERTS_QUERY]) } else { self }
     }
 
     fn check(&self) -> Result<(), StartError> {
-        let lease = self.timing.lease;
+        let lease = self.settings.timing.lease;
         let invalid = |setting, value, limit| Err(StartError::Setting { setting, value, limit });
 
-        if self.weight == 0 {
-            return invalid("weight", self.weight.to_string(), "1 or more");
+        if self.settings.weight == 0 {
+            return invalid("weight", self.settings.weight.to_string(), "1 or more");
         }
 
-        if self.limits.execution.is_zero() {
-            return invalid("call_timeout", format!("{:?}", self.limits.execution), "more than zero");
+        if self.settings.limits.execution.is_zero() {
+            return invalid("call_timeout", format!("{:?}", self.settings.limits.execution), "more than zero");
         }
 
         if let Some(threshold) = self.degraded_above.filter(|threshold| !(f64::EPSILON..=1.0).contains(threshold)) {
             return invalid("degraded_above", threshold.to_string(), "a fraction above 0 and at most 1");
         }
 
-        if self.timing.beat() < HEARTBEAT_INTERVAL_MIN {
+        if self.settings.timing.beat() < HEARTBEAT_INTERVAL_MIN {
             return invalid("timing.lease", format!("{lease:?}"), "6 ms or more; 1 s or more outside of tests");
         }
 
@@ -476,7 +451,7 @@ impl NodeBuilder {
             options.name = format!("{} {}", self.ring, self.node);
         }
 
-        let heartbeat_interval = self.timing.beat();
+        let heartbeat_interval = self.settings.timing.beat();
         if given.reconnect_delay_max == defaults.reconnect_delay_max || given.reconnect_delay_max > heartbeat_interval {
             options.reconnect_delay_max = heartbeat_interval;
         }
@@ -485,7 +460,7 @@ impl NodeBuilder {
     }
 
     async fn connections(&self) -> Result<Connections, ConnectError> {
-        let heartbeat_interval = self.timing.beat();
+        let heartbeat_interval = self.settings.timing.beat();
         match &self.nats {
             Nats::Own(options) => {
                 Connections::open_with_heartbeat_interval(&self.own_options(options), heartbeat_interval).await

@@ -13,6 +13,6 @@ mod ring;
 mod self_probe;
 mod share;
 
-pub use builder::{DEFAULT_LEASE, NodeBuilder, StartError};
+pub use builder::{NodeBuilder, StartError};
 pub use queries::Queries;
 pub use ring::{Ring, WeakRing};

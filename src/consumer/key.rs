@@ -9,7 +9,7 @@ use crate::types::{json_field, strip_bom};
 
 pub(super) const KEY_MAX_BYTES: usize = 1024;
 const SOURCES_MAX: usize = 16;
-/// Starts the stored text of several sources. Release 0.4 rejects it, and would take the bare list for one source.
+/// Starts the stored text of several sources.
 const LIST_PREFIX: &str = "first:";
 
 /// The part of a message that is its key. Messages with the same key are handled in order, by the key's owner.

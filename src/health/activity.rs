@@ -22,7 +22,7 @@ pub(crate) struct NodeActivity {
     pub(super) hits_per_second: f64,
     pub(super) misses_per_second: f64,
     pub(crate) entry_bytes: u64,
-    /// `None` for a service other than the cache, and from nodes before version 0.4.
+    /// `None` for a service other than the cache.
     pub(crate) cache: Option<CacheOccupancy>,
     pub(crate) resident_bytes: Option<u64>,
     pub(crate) lease_margin_seconds: Option<f64>,

@@ -41,7 +41,7 @@ pub(crate) struct RingCapacity {
     quota_set_by: Option<NodeName>,
     fullest_partition: Option<PartitionId>,
     fullest_partition_bytes: u64,
-    /// Whether some partitions are not counted, because their owner is down or runs an older release.
+    /// Whether some partitions are not counted, because their owner is down.
     #[serde(rename = "partial")]
     is_partial: bool,
 }

@@ -38,13 +38,13 @@ pub struct NodeLoad {
     /// Its progress, if it consumes a stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumer: Option<ConsumerReport>,
-    /// The fraction of a cache's capacity that its entries take. `None` for other services and earlier releases.
+    /// The fraction of a cache's capacity that its entries take. `None` for other services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<f64>,
     /// The jobs of a stateful node, by operation.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub jobs: BTreeMap<String, JobCounts>,
-    /// `None` for other services than stateful workers, and earlier releases.
+    /// `None` for other services than stateful workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) state: Option<StateOccupancy>,
 }
@@ -103,7 +103,6 @@ pub(crate) struct HealthReport {
     /// Whether the node's write-ahead log fails, and its service needs it.
     #[serde(default, rename = "log_failing", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_log_failing: bool,
-    /// `None` from version 0.2.
     pub(crate) activity: Option<NodeActivity>,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
     #[serde(rename = "good_for_ms")]
@@ -216,7 +215,7 @@ impl HealthBoard {
         let mut history = self.history.lock();
         let reports = self.reports();
 
-        // Until the first round of reports has arrived, the sums would rise for no reason. Version 0.1 sends none.
+        // Until the first round of reports has arrived, the sums would rise for no reason.
         let is_first_round = reports.values().any(|entry| uptime < entry.report.validity());
         if is_first_round && (serving.is_empty() || !serving.iter().all(|node| reports.contains_key(node))) {
             return;

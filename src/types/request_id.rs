@@ -57,7 +57,7 @@ impl RequestId {
     }
 
     /// Like `generate`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then
-    /// sort by age. Release 0.2 keeps executed requests in a sorted index, which then changes only at its two ends.
+    /// sort by age, so a sorted index of them changes only at its two ends.
     pub(crate) fn generate_at(rng: &RandomSource, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
@@ -86,7 +86,7 @@ impl RequestId {
         Ok(Self(hash_id([name, operation.as_bytes(), key])).marked_as_callers())
     }
 
-    /// The hash of one name in 65,536 looks like a generated ID, and earlier releases send it as it is.
+    /// The hash of one name in 65,536 looks like a generated ID.
     pub(crate) const fn marked_as_callers(self) -> Self {
         if self.is_generated() { Self(self.0 | 1 << 127) } else { self }
     }

@@ -254,7 +254,7 @@ async fn a_new_ring_starts_no_task_for_the_partitions_of_other_nodes() {
 #[tokio::test(start_paused = true)]
 async fn bursts_of_writes_reach_each_peer_in_one_message_every_four_milliseconds() {
     let (ring, counter, node) = ring_of(3).await;
-    // The nodes learn of each other's capabilities.
+    // The nodes learn of each other's facts.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
     let own_keys = (0..).map(|number| Bytes::from(format!("key-{number}"))).filter(|key| node.owns_key(key));

@@ -1,8 +1,7 @@
 //! Entry tags: up to 16 labels, stored after the entry's content type.
 //!
 //! A *stored content type* is the media type followed by the tags, each preceded by a [`SEPARATOR`], so records,
-//! messages and files need no field for tags. Releases up to 0.1 reject such a content type, so tags are rejected while
-//! any member runs one of those releases.
+//! messages and files need no field for tags.
 
 use super::limits::{bad_request, too_large};
 use crate::service::ServiceError;

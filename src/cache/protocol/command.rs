@@ -295,8 +295,8 @@ pub(crate) enum CacheResponse<'a> {
         keys: Vec<WireKey<'a>>,
         next: ReadCursor,
     },
-    /// Response to [`Command::Add`] if the entry has a TTL. Sent natively as `Sum`, which earlier clients expect,
-    /// unless the request asks for the TTL.
+    /// Response to [`Command::Add`] if the entry has a TTL. Sent natively as `Sum`, unless the request asks for
+    /// the TTL.
     ExpiringSum {
         value: Decimal,
         version: Version,

@@ -37,9 +37,9 @@ const FORMAT: u8 = 1;
 const SET_VARIANT: u8 = 0;
 /// Room for a TTL and the values that follow an effect, with every integer at its longest.
 const TAIL_MAX_BYTES: usize = 96;
-/// Longer than any key, so release 0.2 finds no database prefix, and applies a renewal as an ordinary `Set`.
+/// Takes the place of a database prefix's length, and is longer than any key.
 const RENEWAL_MARKER: u16 = u16::MAX;
-/// Also longer than any key. Release 0.2 holds one pending write per key, and must not replace it with an earlier one.
+/// Like `RENEWAL_MARKER`, for a requeued write that is not the latest of its key.
 const SUPERSEDED_MARKER: u16 = u16::MAX - 1;
 /// Distinguishes a requeue from trailing values that later releases may add.
 const REQUEUE_TAG: &[u8] = b"RQ";
@@ -64,19 +64,19 @@ pub(in crate::cache) enum Effect<'a> {
         #[serde(serialize_with = "as_bytes")]
         key: &'a [u8],
     },
-    /// Changes the TTL and keeps the value and age. Only previous releases send this, because it is lost if the replica
+    /// Changes the TTL and keeps the value and age. Only old logs have this, because it is lost if the replica
     /// considers the entry expired.
     Lifetime {
         #[serde(serialize_with = "as_bytes")]
         key: &'a [u8],
         ttl_ns: Option<u64>,
     },
-    /// Invalidates the selected entries written earlier. Not used while any member runs release 0.1 or older.
+    /// Invalidates the selected entries written earlier.
     Invalidate(#[serde(borrow)] Selector<'a>),
     /// The backing database has all writes to this prefix up to `upto`. Sent only if all members support it.
     ///
     /// If the change also has a prefix length (its fourth value), it means instead that the database rejected the write
-    /// at `upto`. Release 0.2 ignores the length, and drops the pending write all the same.
+    /// at `upto`.
     Flushed {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],
@@ -85,8 +85,7 @@ pub(in crate::cache) enum Effect<'a> {
     /// Moves a pending database write to this change's version. It carries the whole write, because a replica in a full
     /// sync may not have it yet. Sent only if all members support it.
     ///
-    /// Release 0.2 reads it from the write-ahead log after a rollback, so it is encoded as a pending `Delete`, or a
-    /// pending `Set` that has already expired. That release evicts the entry and, if `is_latest`, queues the write.
+    /// It is encoded as a pending `Delete`, or as a pending `Set` that has already expired.
     #[serde(skip)]
     Requeued {
         write: PendingWrite<'a>,
@@ -114,7 +113,7 @@ impl<'a> Effect<'a> {
     /// Encodes the change. `executed` is its dedup record, and `backing_prefix_len` is the prefix length of the backing
     /// store that must receive the write.
     pub(in crate::cache) fn encode(&self, executed: Option<ExecutedWrite>, backing_prefix_len: Option<u16>) -> Bytes {
-        // Earlier releases cannot decode the record of a no-op, so it goes in the third value, which they ignore.
+        // The format has the record of a no-op in the third value.
         let (legacy_record, no_op_record) = match &executed {
             Some(no_op @ ExecutedWrite { outcome: DedupOutcome::Nothing { .. }, .. }) => (None, Some(no_op)),
             other => (other.as_ref(), None),

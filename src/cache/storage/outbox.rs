@@ -98,7 +98,7 @@ pub(in crate::cache) type HeldKeys = BTreeMap<Box<[u8]>, Option<(Version, Time)>
 #[derive(Debug)]
 struct QueuedWrite {
     key: Box<[u8]>,
-    /// The write's own version. Release 0.2 merges a key's pending writes, and sends the version of the oldest.
+    /// The write's own version. Files of release 0.2 merge a key's pending writes, under the oldest version.
     since: Version,
     entry: Option<OutboxValue>,
 }
@@ -327,7 +327,7 @@ impl Outbox {
             Some(writes[index].1)
         });
 
-        // The position is taken if the same write also arrives from release 0.2, merged with earlier ones.
+        // The position is taken if the same write is also in a file of release 0.2, merged with earlier ones.
         let is_taken = queue.pending.get(&position).is_some_and(|queued| queued.since >= since);
         if position <= queue.flushed || previous >= Some(position) || is_taken {
             return;

@@ -4,13 +4,13 @@
 //! # Format 1
 //! - Entry chunk: `[1][0]`, then in postcard the chunk number (from 0), its age mark (nanoseconds since the snapshot
 //!   began), and entries to the end of the chunk. An entry with an empty key is a *use marker*: its one byte of value
-//!   is the number of uses of the entries that follow in the chunk. It has expired, so earlier releases skip it.
+//!   is the number of uses of the entries that follow in the chunk. It has expired.
 //! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only a
 //!   receiver that applies chunks one by one can read these; `verify` does not accept them, so a handoff has none.
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
 //!   mark; then the deduplication records; then the records of no-op writes and those of writes that the database
 //!   rejected, whether entries were evicted, and whether the replica is complete nevertheless, omitting empty lists and
-//!   `false` at the end (earlier releases ignore what they do not know); then the little-endian XXH3-64 of all
+//!   `false` at the end; then the little-endian XXH3-64 of all
 //!   preceding bytes, including this chunk's but not those of pending chunks.
 //!   A replica receives as many trailers as the records need.
 //!
@@ -113,8 +113,7 @@ struct WireDedupRecords {
     /// Records of no-op writes, which are encoded separately.
     #[serde(skip)]
     no_ops: Vec<WireDedupRecord>,
-    /// Records of writes that the database rejected. They are encoded separately, because an earlier release would
-    /// report success to their retries.
+    /// Records of writes that the database rejected. The format lists them separately.
     #[serde(skip)]
     rejected: Vec<WireDedupRecord>,
     /// See `PartitionData::may_lack_entries`. Encoded after the lists.
@@ -170,7 +169,7 @@ pub(in crate::cache) struct SnapshotWriter {
     for_handoff: bool,
     /// The map's evictions when the snapshot began, if the replica was complete then.
     was_complete_at: Option<u64>,
-    /// Whether to write use markers. An earlier release would store one if it came among fetched entries.
+    /// Whether to write use markers. Fetched entries have none.
     marks_uses: bool,
     /// Pending database writes still to be sent; `None` until that phase starts.
     pending: Option<VecDeque<Vec<u8>>>,

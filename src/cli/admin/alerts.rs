@@ -31,7 +31,7 @@ pub(super) async fn health(client: &ClientArgs) -> Result<Health, CliError> {
     serde_json::from_str(&response).map_err(|error| CliError::internal("cannot parse the response", error))
 }
 
-/// Returns no alerts unless a node responds. The nodes may be down, or run an earlier release or another service.
+/// Returns no alerts unless a node responds. The nodes may be down, or run another service.
 pub(super) async fn health_or_default(client: &ClientArgs) -> Health {
     tokio::time::timeout(client.timeout(), health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -65,11 +65,9 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
     }
 }
 
-/// Formats the owner's followers. Falls back to the `replicas` field if the response has no `in_sync`; empty if an
-/// older node sends neither.
+/// Formats the owner's followers.
 fn followers(response: &str) -> Result<String, CliError> {
-    let in_sync = optional_field::<Vec<String>>(response, "in_sync")?;
-    let replicas = in_sync.or(optional_field(response, "replicas")?).unwrap_or_default();
+    let replicas = optional_field::<Vec<String>>(response, "in_sync")?.unwrap_or_default();
     let owner = field(response, "owner")?.map(display_text);
     let others: Vec<&str> =
         replicas.iter().map(String::as_str).filter(|name| owner.as_deref() != Some(*name)).collect();

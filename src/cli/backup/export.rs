@@ -39,7 +39,7 @@ pub(in crate::cli) struct ExportArgs {
     /// Replace a file that has data even if the export has no keys
     #[arg(long)]
     allow_empty: bool,
-    /// Omit the IDs of stateful workers' turns, for an independent copy or for release 0.5 and earlier
+    /// Omit the IDs of stateful workers' turns, for an independent copy
     #[arg(long)]
     without_ids: bool,
     #[command(flatten)]

@@ -265,8 +265,8 @@ impl ClientArgs {
 
     fn unsupported_failure(&self, operation: &str) -> CliError {
         let message = format!(
-            "ring '{}' is running, but has no command '{operation}', so it runs workers or an earlier release: check \
-             --platform, or use 'nats-ring state' for the state of workers",
+            "ring '{}' is running, but has no command '{operation}', so it runs workers: check --platform, or use \
+             'nats-ring state' for the state of workers",
             self.platform
         );
 

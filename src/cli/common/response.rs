@@ -28,7 +28,7 @@ pub(in crate::cli) fn decode_base64(value: &str) -> Result<Vec<u8>, CliError> {
     bytes.map_err(|error| CliError::internal("the response contains invalid base64", error))
 }
 
-/// Deserialises a field that may be null, or absent from an older node's response.
+/// Deserialises a field that may be null or absent.
 pub(in crate::cli) fn optional_field<T: DeserializeOwned>(response: &str, name: &str) -> Result<Option<T>, CliError> {
     let value = field(response, name)?.unwrap_or("null");
     serde_json::from_str(value).map_err(|error| CliError::internal("unexpected response format", error))

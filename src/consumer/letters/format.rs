@@ -13,7 +13,7 @@ const ERROR_HEADER: &str = "Ring-Error";
 const PART_HEADER: &str = "Ring-Part";
 /// Starts the ID of a redriven message. The ID of its letter follows.
 pub(in crate::consumer) const REDRIVE_PREFIX: &str = "redrive.";
-/// The values of `PART_HEADER`. Each also starts its part's ID, so that the redrive of release 0.4 ignores the parts.
+/// The values of `PART_HEADER`. Each also starts its part's ID.
 pub(in crate::consumer) const PARTS: [&str; 2] = ["1/2", "2/2"];
 
 #[derive(Clone)]

@@ -1,6 +1,6 @@
 //! Finds out whether the stream of the dead letters would keep one, as far as this user may ask.
 //!
-//! The permissions that release 0.4 needed allow none of these requests, and such a ring must keep working.
+//! A node's permissions may allow none of these requests, and such a ring must keep working.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

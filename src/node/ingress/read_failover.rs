@@ -35,8 +35,7 @@ const MAX_NEAR_CACHE_READS: usize = 1024;
 /// Marks a response that may be stale, and gives the bound in seconds.
 const STALE_HEADER: &str = "Nats-Ring-Stale";
 
-/// Payload of a request to a node that asks only for an empty reply. Release 0.2 recognises it on the status subject
-/// only, where release 0.1 replies with its full status.
+/// Payload of a request to a node that asks only for an empty reply.
 pub(in crate::node) const LIVENESS_PROBE: &[u8] = b"?";
 
 /// A read that was forwarded to its owner, retained in case it must fail over.

@@ -135,7 +135,7 @@ struct WireBody<T> {
 }
 
 /// A request that a follower answers only after it has synced its write-ahead log. It has the form of a fetch that
-/// finds nothing, so earlier releases respond to it too, although without syncing.
+/// finds nothing.
 pub(super) fn disk_sync_request(epoch: Epoch) -> ReplicationRequest {
     ReplicationRequest::Fetch { epoch, after: Version { epoch, sequence: u64::MAX } }
 }
@@ -259,7 +259,6 @@ pub(in crate::node) fn encode_response(
     let mut message = encode_single(partition, &response.response, changes.iter(), now)?;
 
     if let Some(shortage) = &response.shortage {
-        // Appended after the original fields, so that earlier releases ignore it.
         append_binary(&mut message, shortage).map_err(malformed)?;
     }
 
@@ -484,7 +483,7 @@ mod tests {
         }
     }
 
-    /// An earlier release ignores the trailing field, and does not send it.
+    /// The trailing field is optional.
     #[test]
     fn memory_shortage_is_a_backward_compatible_trailing_field() {
         let partition = PartitionId::new(3);

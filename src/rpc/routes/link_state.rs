@@ -58,7 +58,7 @@ pub(super) struct Probe {
 struct AnsweredProbe {
     sent_at: Time,
     answered_at: Time,
-    /// This and `losses` are `None` if the node runs a release before 0.4.
+    /// This and `losses` are `None` if the response had no report.
     clock: Option<ClockReading>,
     losses: Option<u64>,
 }

@@ -1,7 +1,6 @@
 //! Length-prefixed framing for a batch of requests or responses. Each frame is encoded as if it were sent alone.
 //!
-//! A batch travels between nodes as an ordinary request for a reserved operation. An older version rejects it without
-//! executing any part.
+//! A batch travels between nodes as an ordinary request for a reserved operation.
 
 use bytes::Bytes;
 
@@ -9,8 +8,7 @@ use super::envelope::EnvelopeError;
 
 /// The reserved operation name for a batch.
 pub(crate) const BATCH_OPERATION: &str = "$together";
-/// First byte of a batch payload. No service in this crate accepts a request that starts with it, so an older version
-/// that passes a batch to its service gets a rejection.
+/// First byte of a batch payload. No service in this crate accepts a request that starts with it.
 const BATCH_MARKER: u8 = 0;
 const LENGTH_BYTES: usize = 4;
 

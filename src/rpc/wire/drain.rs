@@ -28,7 +28,7 @@ impl DrainRequest {
     }
 }
 
-/// A drain request with the result of the sender's safety check. Releases before 0.4 read only the options.
+/// A drain request with the result of the sender's safety check.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CheckedDrainRequest {
     #[serde(flatten)]

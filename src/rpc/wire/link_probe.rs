@@ -1,7 +1,7 @@
 //! The *link probe*: a small request that a node answers at once, with the time on its monotonic clock.
 //!
-//! It is encoded as a call for a partition that cannot exist. It therefore needs no permission of its own, arrives in
-//! order with the sender's calls, and gets a rejection without a report from releases before 0.4.
+//! It is encoded as a call for a partition that cannot exist. It therefore needs no permission of its own, and arrives
+//! in order with the sender's calls.
 
 use bytes::{Buf, Bytes};
 
@@ -26,7 +26,7 @@ impl ProbeReport {
         seal(&ReplyHead::NotExecuted(String::new()), fields.as_flattened()).unwrap_or_default()
     }
 
-    /// `None` for the response of an older release.
+    /// `None` for a response without a report.
     pub(crate) fn decode(response: &Bytes) -> Option<Self> {
         Self::split(response).map(|(report, _)| report)
     }

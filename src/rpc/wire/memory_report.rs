@@ -1,7 +1,7 @@
 //! A node's response to an operator's command that projects memory.
 //!
-//! The request is a status request with the payload [`MEMORY_QUERY`]. A release before 0.5, a stateful node before
-//! 0.8, and a service without a memory limit respond with their status, which does not decode as a report.
+//! The request is a status request with the payload [`MEMORY_QUERY`]. A service without a memory limit responds with
+//! its status, which does not decode as a report.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,4 @@
 //! The *peer probe*: a link probe with headers, which tests the path to a node and asks which server it is on.
-//!
-//! Release 0.4 ignores the headers, and responds without a [`PeerReport`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

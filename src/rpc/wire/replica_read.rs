@@ -10,7 +10,7 @@ pub(crate) const REPLICA_READ_PREFIX: &str = "of-copy.";
 /// Why a read goes to a replica. Such a read is never forwarded, so the `hops` of its head carry this number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplicaReadReason {
-    /// The owner does not respond. Releases before 0.4 always send this.
+    /// The owner does not respond.
     Fallback = 0,
     /// The caller's read preference allows a replica.
     Preference = 1,

@@ -1,7 +1,7 @@
 //! Decides which reply subjects get no response.
 //!
 //! Most responses are made harmless by headers (`connect::RESPONSE_MARKS`). The subjects here have receivers that
-//! ignore those headers: the NATS server, nodes of earlier releases, and clients that watch changes.
+//! ignore those headers: the NATS server, and clients that watch changes.
 
 use super::reply_relay::is_relay_subject;
 use super::subject::Intent;

@@ -25,7 +25,7 @@ pub(super) struct CrashReport {
     /// Zero once the worker has survived it.
     pub(super) crashes: u32,
     pub(super) held_ms: u32,
-    /// Earlier releases set this if the work has only broken its own connection, which is no crash.
+    /// Always false. Release 0.8 rejects a report without it.
     fails_alone: bool,
 }
 
@@ -139,9 +139,9 @@ impl CrashCounts {
 
     /// A key has one owner at a time, so the latest report is the right one.
     pub(super) fn adopt(&mut self, report: CrashReport, now: Time) {
-        let CrashReport { work, crashes, held_ms, fails_alone } = report;
+        let CrashReport { work, crashes, held_ms, .. } = report;
 
-        if crashes == 0 || fails_alone {
+        if crashes == 0 {
             self.unanswered.remove(&work);
             self.suspicions.remove(&work);
             return;

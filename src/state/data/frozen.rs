@@ -28,7 +28,7 @@ pub(crate) enum KeyItem {
         state: Option<Arc<str>>,
         /// The time until the timer fires.
         timer: Option<Duration>,
-        /// The ID of its turn. It travels after the message, where older releases ignore it.
+        /// The ID of its turn. It travels after the message.
         #[serde(skip)]
         timer_id: Option<RequestId>,
     },
@@ -122,7 +122,7 @@ impl KeyItem {
         Self::entry(entry.state.clone(), timers.collect())
     }
 
-    /// Uses the form of older releases, unless a timer has a name.
+    /// Uses the shorter form, unless a timer has a name.
     pub(crate) fn entry(state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> Self {
         if timers.iter().any(|timer| timer.name.is_some()) {
             return Self::TimedEntry { state, timers };

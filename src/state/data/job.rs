@@ -132,7 +132,7 @@ pub(in crate::state) enum JobRow {
         name: Arc<str>,
     },
     /// Does nothing if there is no such job. It is encoded as the removal of a job of the empty key, whose name has the
-    /// fields as JSON. Release 0.7 therefore ignores it, and still reads a log that has one.
+    /// fields as JSON.
     ///
     /// It must stay last, because serde would number a later variant differently when it writes and when it reads.
     #[serde(skip)]

@@ -72,7 +72,7 @@ pub(in crate::state) enum Row {
     Send(SendRow),
     Job(JobRow),
     /// The ring whose consumption this one continues. It is encoded as the state of the empty key, followed by that
-    /// state's deletion. Older releases therefore ignore it, and a restored ring can be rolled back.
+    /// state's deletion.
     ///
     /// It must stay last, because serde would number a later variant differently when it writes and when it reads.
     #[serde(skip)]

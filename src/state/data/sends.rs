@@ -75,7 +75,7 @@ pub(in crate::state) enum SendRow {
         key: Arc<str>,
         position: MessageId,
     },
-    /// Deletes the received sends of a key, and its outgoing ones for `targets`. Only release 0.6 names any.
+    /// Deletes the received sends of a key, and its outgoing ones for `targets`. Only logs of release 0.6 name any.
     Discarded {
         key: Arc<str>,
         targets: Vec<PartitionId>,

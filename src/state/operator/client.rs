@@ -76,8 +76,7 @@ impl StateClient {
         self.call(key, InternalOperation::Get, Bytes::new(), Resend::Read).await
     }
 
-    /// Like [`StateClient::get`], with the key's jobs, the work that waits for it, and its last turns. An owner of
-    /// release 0.5 or earlier reports none of these.
+    /// Like [`StateClient::get`], with the key's jobs, the work that waits for it, and its last turns.
     ///
     /// # Errors
     /// [`CallError`] if the key's owner cannot be reached.

@@ -483,8 +483,7 @@ impl<'a> RequestFields<'a> {
         }
     }
 
-    /// Decodes the value if it was sent in base64. `value_base64` exists beside `encoding` because an owner of an
-    /// earlier release rejects a request without `value`, whereas it would ignore `encoding` and store the text.
+    /// Decodes the value if it was sent in base64.
     fn base64_value(&self) -> Result<Option<Vec<u8>>, ServiceError> {
         let encoding = self.rare_string("encoding")?.unwrap_or_default().to_ascii_lowercase();
         let text = match (self.rare_string("value_base64")?, &*encoding) {

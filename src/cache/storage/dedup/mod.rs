@@ -72,7 +72,7 @@ pub(in crate::cache) struct DedupTable {
     dropped_until: Option<Time>,
     /// Writes executed up to this time were never recorded here.
     unrecorded_until: Option<Time>,
-    /// Whether the partition's latest known owner may run an earlier release, which does not support request IDs.
+    /// Whether the latest data may be from before request IDs were recorded, as an old snapshot is.
     owner_lacks_ids: bool,
 }
 

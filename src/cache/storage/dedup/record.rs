@@ -19,8 +19,7 @@ pub(in crate::cache) enum DedupOutcome {
     Incremented(i64),
     /// The write changed nothing. `entry` is the version of the existing entry, if any.
     ///
-    /// Earlier releases cannot decode this variant, so `change` and `snapshot` encode such records in a separate
-    /// trailing field, which those releases ignore.
+    /// `change` and `snapshot` encode such records in a separate trailing field.
     Nothing {
         entry: Option<Version>,
     },

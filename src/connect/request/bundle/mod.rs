@@ -5,8 +5,8 @@
 //!
 //! A subject receives bundles only after its subscriber has accepted an *offer*: an ordinary request whose reply
 //! subject says that the sender can bundle. The acceptance is published to the subject on which the sender receives
-//! bundled responses. Nodes of older versions, and nodes without permission to publish there, therefore never receive
-//! bundles. See "Bundles" in `docs/internals/decisions.md`.
+//! bundled responses. Nodes without permission to publish there therefore never receive bundles.
+//! See "Bundles" in `docs/internals/decisions.md`.
 //!
 //! Each request has a *token*: a number, unique within the sending connection, that matches the response to it.
 

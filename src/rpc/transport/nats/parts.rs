@@ -1,7 +1,6 @@
 //! Carries replication messages and handoff chunks that exceed the payload limit, in several parts.
 //!
-//! Parts go to the message's subject with [`SUFFIX`] appended, which earlier releases ignore. Only the last part has a
-//! reply subject.
+//! Parts go to the message's subject with [`SUFFIX`] appended. Only the last part has a reply subject.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

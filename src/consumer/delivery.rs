@@ -21,7 +21,6 @@ use super::key::{KEY_MAX_BYTES, MessageKey};
 use super::letters::{DeadLetter, LetterStore};
 use super::relay::position_store::{AlreadyFailed, HeldUp};
 use super::scheduler::{BlockedMessage, FailingMessage};
-use crate::rpc::Rejection;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::guard::{self, Guard};
@@ -280,7 +279,7 @@ async fn handle_failure(
 
     if !error.is::<AlreadyFailed>() || failures.last_reason.is_empty() {
         let text = error.to_string();
-        let reason = Rejection::from_message(&text).for_operator();
+        let reason = error.downcast_ref().map_or(text.as_str(), ServiceError::for_operator);
 
         failures.last_reason = reason.replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     }

@@ -43,8 +43,6 @@ pub use trace::{TRACE_HEADER, parse_traceparent};
 pub use trace::{current_trace, traced};
 #[doc(hidden)]
 pub use transport::{mem, micro, nats};
-#[cfg(feature = "cli")]
-pub(crate) use wire::StatedVerdict;
 pub use wire::status;
 pub(crate) use wire::{
     BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaReadReason, ReplicaResponse, stale_seconds,
@@ -52,9 +50,11 @@ pub(crate) use wire::{
 };
 pub use wire::{Bus, BusError};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use wire::{DEADLINE_PASSED, PARTLY_APPLIED, RETRY_AGE_HEADER, Rejection};
+pub(crate) use wire::{DEADLINE_PASSED, PARTLY_APPLIED, RETRY_AGE_HEADER};
 #[doc(hidden)]
 pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
+#[cfg(feature = "cli")]
+pub(crate) use wire::{Rejection, StatedVerdict};
 #[doc(hidden)]
 pub use wire::{drain, envelope, subject};
 

@@ -1,9 +1,10 @@
 //! The error type of services, with conversions so that `?` works in [`Service::handle`](super::Service::handle).
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 
 use super::BoxError;
-use crate::types::{ErrorCode, Executed, NOT_EXECUTED, OUTCOME_UNKNOWN};
+use super::error_facts::ErrorFacts;
+use crate::types::{ErrorCode, Executed};
 
 /// Error code: too few replicas are in sync, and the request was not executed. Routers retry for a while, because more
 /// may catch up soon.
@@ -31,19 +32,35 @@ pub const REQUEST_ID_REUSED: &str = ErrorCode::RequestIdReused.as_str();
 /// assert_eq!(withdraw(10, b"three").unwrap_err().code, "bad_request");
 /// assert_eq!(withdraw(10, b"30").unwrap_err().code, "insufficient_funds");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[error("{message}")]
 pub struct ServiceError {
     /// A short, stable, machine-readable code, such as `bad_request` or `too_large`.
     pub code: String,
     /// A human-readable description, naming the field or limit concerned.
     pub message: String,
+    /// Recorded replies store an error without its facts. A response to a router has them in a field of its own.
+    #[serde(skip)]
+    pub(crate) facts: ErrorFacts,
+}
+
+/// Errors are equal if their public fields are, so that a recorded error equals the original.
+impl PartialEq for ServiceError {
+    fn eq(&self, other: &Self) -> bool {
+        self.code == other.code && self.message == other.message
+    }
+}
+
+impl fmt::Debug for ServiceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServiceError").field("code", &self.code).field("message", &self.message).finish()
+    }
 }
 
 impl ServiceError {
     /// Creates an error with this code and message.
     pub fn new(code: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { code: code.into(), message: message.into() }
+        Self { code: code.into(), message: message.into(), facts: ErrorFacts::default() }
     }
 
     /// An error for an invalid request: `.map_err(ServiceError::bad_request)?`.
@@ -65,22 +82,6 @@ impl ServiceError {
     /// An error for a failure of the service: `.map_err(ServiceError::internal)?`.
     pub fn internal(reason: impl Display) -> Self {
         Self::new(ErrorCode::Internal, reason.to_string())
-    }
-
-    /// The rejection of a request that had no effect. `rpc::Rejection` reads `detail` as a cause, followed by optional
-    /// advice after "; ".
-    pub(crate) fn not_executed(code: impl Into<String>, detail: impl AsRef<str>) -> Self {
-        Self::new(code, [NOT_EXECUTED, ": ", detail.as_ref()].concat())
-    }
-
-    /// The rejection of a request that had no effect, for a cause that will pass.
-    pub(crate) fn safe_to_retry(cause: &str) -> Self {
-        Self::not_executed(ErrorCode::Unavailable, format!("{cause}; safe to retry"))
-    }
-
-    /// The failure of a request that may have had an effect. `detail` is as for [`Self::not_executed`].
-    pub(crate) fn outcome_unknown(detail: impl AsRef<str>) -> Self {
-        Self::new(ErrorCode::Unknown, [OUTCOME_UNKNOWN, ": ", detail.as_ref()].concat())
     }
 
     /// Whether the request was definitely not executed, and a retry may succeed soon.

@@ -3,6 +3,7 @@
 mod builtin;
 mod change_log;
 mod error;
+pub(crate) mod error_facts;
 mod grant;
 mod headers;
 mod journal_buffer;

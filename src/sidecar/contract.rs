@@ -11,7 +11,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::json::any_value;
-use crate::rpc::Rejection;
 use crate::service::{Grant, ServiceError};
 use crate::types::{ErrorCode, RingName, parse_json};
 
@@ -223,9 +222,10 @@ pub(super) fn response_error(status: StatusCode, headers: &HeaderMap, body: &[u8
     let text = text.replace(char::is_control, " ");
 
     let retry_after = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-    let start = Rejection::describe_worker_status(status.as_u16(), retry_after);
+    let mut error = ServiceError::worker_status(code, status.as_u16(), retry_after);
 
-    ServiceError::new(code, format!("{start}{kind}{separator}{text}"))
+    error.message.extend([kind, separator, &text]);
+    error
 }
 
 /// The words of an HTML document, such as a framework's error page. `None` for any other text.

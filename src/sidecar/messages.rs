@@ -73,7 +73,7 @@ impl WorkerHandler {
 
         // A redirect is a fault in the worker's setup, and must not turn its whole backlog into dead letters.
         if response.status().is_redirection() {
-            return Err(ServiceError::new(ErrorCode::Unavailable, failure_of(&response).message));
+            return Err(failure_of(&response).with_code(ErrorCode::Unavailable));
         }
 
         require_success(response).map(drop)
@@ -99,7 +99,7 @@ impl WorkerHandler {
                 // An unhealthy worker fails every message, as when its database is down.
                 if !error.is_retryable() && link.fails_health_check().await {
                     trial.end(if_unhealthy);
-                    return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
+                    return Err(error.clone().with_code(ErrorCode::Unavailable));
                 }
 
                 trial.end(Evidence::of(Some(error)));
@@ -107,16 +107,16 @@ impl WorkerHandler {
             // Other work may be blocking the worker. Only isolation can show which message should become a dead letter.
             Err(error) if self.has_dead_letter && link.is_busy() && !trial.has_broken() => {
                 trial.end(Evidence::Crashed);
-                return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
+                return Err(error.clone().with_code(ErrorCode::Unavailable));
             }
             Err(error) if !self.service.worker.is_alive(&instance).await => {
                 trial.end(Evidence::Unanswered);
-                return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
+                return Err(error.clone().with_code(ErrorCode::Unavailable));
             }
             // One of the worker's processes may have died. Only isolation can show which message was the cause.
             Err(error) if trial.has_broken() && !trial.broke_alone() && !trial.is_isolated() => {
                 trial.end(Evidence::Crashed);
-                return Err(ServiceError::new(ErrorCode::Unavailable, &error.message));
+                return Err(error.clone().with_code(ErrorCode::Unavailable));
             }
             Err(_) if trial.has_broken() => trial.end(Evidence::FailedAlone),
             // The worker has survived the message, even if it did not respond.

@@ -110,6 +110,7 @@ pub(super) fn check_batch_route(status: StatusCode) -> Result<(), ServiceError> 
 }
 
 /// A caller would take `not_found` as a fact about its key, and `bad_request` as its own fault.
-pub(super) fn missing_route(error: ServiceError) -> ServiceError {
-    ServiceError::new(ErrorCode::Internal, error.message + ", which has no POST route for this path")
+pub(super) fn missing_route(mut error: ServiceError) -> ServiceError {
+    error.message += ", which has no POST route for this path";
+    error.with_code(ErrorCode::Internal)
 }

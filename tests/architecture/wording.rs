@@ -50,7 +50,7 @@ fn wording_violations(file: &str, text: &str) -> Vec<String> {
         let has_phrase = PHRASES.iter().any(|phrase| lines[line - 1].contains(phrase));
 
         if searches_message || has_phrase {
-            wrong.push(format!("{file}:{line}: `{method}` reads the wording of an error; use rpc::Rejection"));
+            wrong.push(format!("{file}:{line}: `{method}` reads the wording of an error; add a fact to ErrorFacts"));
         }
     }
 

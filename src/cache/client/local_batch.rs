@@ -24,7 +24,7 @@ use crate::cache::protocol::json::{self, ResponseOrigin};
 use crate::cache::protocol::native::encode_command;
 use crate::rpc::server::{Conclusion, Refusal};
 use crate::rpc::trace::{sampled_context, with_trace_context};
-use crate::rpc::{CallError, CallOptions, Rejection, Reply, Resend, WriteLimit};
+use crate::rpc::{CallError, CallOptions, Reply, Resend, WriteLimit};
 use crate::service::{ReplicationState, ServiceError};
 use crate::types::{Consistency, PartitionId, RequestId, Time};
 
@@ -156,7 +156,7 @@ impl<'a> LocalBatch<'a> {
         let mut failures = BTreeMap::new();
         for (id, conclusion) in std::mem::take(&mut self.conclusions) {
             if let Err(failure) = conclusion.await {
-                failures.insert(id, Rejection::from_message(failure.message()).cause().to_owned());
+                failures.insert(id, failure.cause().to_owned());
             }
         }
 

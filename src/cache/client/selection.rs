@@ -17,7 +17,7 @@ use crate::cache::model::limits::{bad_request, check_key};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
-use crate::rpc::{CallError, OneCall, PARTLY_APPLIED, Rejection, Reply};
+use crate::rpc::{CallError, OneCall, PARTLY_APPLIED, Reply};
 use crate::service::ServiceError;
 use crate::types::{CollectByInsertion, ErrorCode, Executed, NodeName, PartitionId, SharedSort, Version};
 
@@ -303,7 +303,7 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
 
     let cause = match error {
         CallError::Unknown { reason, .. } => reason,
-        error => Rejection::from_message(&error.to_string()).cause().to_string(),
+        error => ServiceError::from(error).cause().to_owned(),
     };
     Err(CallError::Unknown { partition, reason: format!("{PARTLY_APPLIED}: {cause}") })
 }
@@ -321,8 +321,8 @@ mod tests {
 
         let rejections = [
             CallError::Unavailable { partition, waited: std::time::Duration::from_secs(1), reason },
-            ServiceError::new(ErrorCode::Overloaded, "not executed: no owner; retry in a few seconds").into(),
-            ServiceError::new(ErrorCode::NotEnoughReplicas, "no owner; nothing was executed").into(),
+            ServiceError::not_executed(ErrorCode::Overloaded, "no owner; retry in a few seconds").into(),
+            ServiceError::not_executed(ErrorCode::NotEnoughReplicas, "no owner").into(),
         ];
 
         for rejection in rejections {

@@ -11,7 +11,7 @@ use crate::cache::model::limits::bad_request;
 use crate::cache::model::tags::{MAX_TAGS, split_tags};
 use crate::rpc::CallError;
 use crate::service::ServiceError;
-use crate::types::{Consistency, NOT_EXECUTED};
+use crate::types::{Consistency, ErrorCode};
 
 /// Default number of keys per page.
 const DEFAULT_PAGE_KEYS: usize = 1000;
@@ -60,7 +60,11 @@ async fn reject_pattern(client: &CacheClient, selection: &Selection) -> Result<(
 
     for reading in readings {
         if client.count(&reading).await.is_ok_and(|count| count > 0) {
-            return Err(bad_request(format!("{NOT_EXECUTED}: no entry matches, because {advice}")).into());
+            return Err(ServiceError::not_executed(
+                ErrorCode::BadRequest,
+                format!("no entry matches, because {advice}"),
+            )
+            .into());
         }
     }
 
@@ -151,7 +155,11 @@ impl SelectionParams {
         ];
 
         if let Some((name, ..)) = options.into_iter().find(|(_, is_given, is_accepted)| *is_given && !is_accepted) {
-            return Err(bad_request(format!("{NOT_EXECUTED}: {operation} does not accept \"{name}\"")).into());
+            return Err(ServiceError::not_executed(
+                ErrorCode::BadRequest,
+                format!("{operation} does not accept \"{name}\""),
+            )
+            .into());
         }
 
         let client = &self.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));

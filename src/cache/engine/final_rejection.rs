@@ -14,7 +14,7 @@ use crate::cache::model::rejection::RejectedRequest;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::{DedupKey, DedupOutcome};
 use crate::cache::storage::partition::ensure_serving;
-use crate::rpc::{Rejection, WRITE_TIMEOUT};
+use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{REQUEST_ID_REUSED, ServiceError};
 use crate::types::{ErrorCode, Version};
 
@@ -34,7 +34,7 @@ pub(super) fn finalize(
         false => (error.clone(), record(store, context, dedup_key, &error.code)?),
     };
 
-    Rejection::mark_final(&mut error);
+    error.mark_final();
     Some(RejectedRequest { error, based_on: Some(version) })
 }
 

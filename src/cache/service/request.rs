@@ -90,7 +90,7 @@ impl CacheService {
 
             let deadline = *deadline.get_or_insert_with(|| self.now() + RELOAD_TIMEOUT);
             let time_left = deadline.since(self.now());
-            let timed_out = || ServiceError::new(ErrorCode::Unavailable, error.message.clone());
+            let timed_out = || error.clone().with_code(ErrorCode::Unavailable);
 
             if time_left.is_zero() {
                 return Err(timed_out());

@@ -175,7 +175,7 @@ async fn a_late_attempt_is_rejected_like_the_retry_at_this_owner_and_the_next() 
     let lock = Command::Set { value: b"2", content_type: b"", ttl_ms: None, condition: Condition::if_absent() };
     let is_final = |error: ServiceError| {
         assert_eq!(error.code, "precondition_failed");
-        error.message.ends_with("; no other attempt was or will be executed")
+        error.facts.is_final
     };
 
     owner.set(&epoch_1, b"k", b"1", None).await;

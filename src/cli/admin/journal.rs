@@ -146,7 +146,7 @@ async fn write_all(
     }
 }
 
-fn to_cli_error(ServiceError { code, message }: ServiceError) -> CliError {
+fn to_cli_error(ServiceError { code, message, .. }: ServiceError) -> CliError {
     match ErrorCode::named(&code) {
         Some(ErrorCode::BadRequest) => CliError::new(Code::Usage, message),
         Some(ErrorCode::NotFound) => {

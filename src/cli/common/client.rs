@@ -546,7 +546,7 @@ mod tests {
     #[test]
     fn a_partly_applied_invalidation_is_never_reported_as_not_executed() {
         let partly = "the invalidation may have been applied to some partitions and should be repeated";
-        for message in [format!("{partly}: no owner"), "no owner; nothing was executed".to_owned()] {
+        for message in [format!("{partly}: no owner"), "not executed: no owner; safe to retry".to_owned()] {
             let text = failure_from_error("invalidate", &ErrorText { code: "unavailable".to_owned(), message }).message;
             assert!(text.matches(partly).count() == 1 && !text.contains("executed"), "{text}");
         }

@@ -15,7 +15,8 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, one_line};
 use crate::cli::common::signals::Signals;
 use crate::http::state_json;
-use crate::rpc::{CallError, Rejection};
+use crate::rpc::CallError;
+use crate::service::ServiceError;
 use crate::state::{
     EventKind, JobReport, JobStage, KeyReport, ReplyEvent, STATE_KIND, StateClient, TurnSummary, WaitingWork,
 };
@@ -459,8 +460,8 @@ fn repair_failure(error: CallError) -> CliError {
         return call_failure(error);
     }
 
-    let text = error.to_string();
-    let cause = Rejection::from_message(&text).cause();
+    let error = ServiceError::from(error);
+    let cause = error.cause();
     let advice = "retry, and if the key's handler hangs, add a --timeout above the sidecars' --call-timeout";
 
     CliError::new(Code::TryAgain, format!("{NOT_EXECUTED}: {cause}; {advice} (unavailable)"))

@@ -184,11 +184,8 @@ impl Batcher {
             member.outcome.is_closed() || member.item.grant.as_ref().is_some_and(|grant| !grant.is_current())
         };
 
-        let message = "this node no longer owns the partition; safe to retry";
-        fail_all(
-            members.extract_if(.., is_stale).collect(),
-            &ServiceError::not_executed(ErrorCode::Unavailable, message),
-        );
+        let message = "this node no longer owns the partition";
+        fail_all(members.extract_if(.., is_stale).collect(), &ServiceError::safe_to_retry(message));
 
         if members.is_empty() {
             return;

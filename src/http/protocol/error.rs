@@ -6,7 +6,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use crate::rpc::{CallError, Rejection};
+use crate::rpc::CallError;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, http_status_of};
 
@@ -20,6 +20,8 @@ pub struct ApiError {
     status: StatusCode,
     code: String,
     message: String,
+    /// A worker's own `Retry-After`.
+    retry_after: Option<HeaderValue>,
     /// Extra top-level fields beside `error`.
     extra_fields: Vec<(&'static str, Value)>,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -70,21 +72,25 @@ impl ApiError {
 }
 
 impl From<ServiceError> for ApiError {
-    fn from(ServiceError { code, message }: ServiceError) -> Self {
+    fn from(error: ServiceError) -> Self {
+        let retry_after = error.retry_after().and_then(|value| value.parse().ok());
+        let ServiceError { code, message, .. } = error;
+
         let status = StatusCode::from_u16(http_status_of(&code)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { status, code, message, extra_fields: Vec::new(), headers: Vec::new() }
+        Self { status, code, message, retry_after, extra_fields: Vec::new(), headers: Vec::new() }
     }
 }
 
 impl From<CallError> for ApiError {
     fn from(error: CallError) -> Self {
-        let mut message = error.to_string();
+        let is_unknown = matches!(error, CallError::Unknown { .. });
+        let mut error = ServiceError::from(error);
 
-        if matches!(error, CallError::Unknown { .. }) {
-            message.push_str(", or retry with the same Idempotency-Key if it had one");
+        if is_unknown {
+            error.message.push_str(", or retry with the same Idempotency-Key if it had one");
         }
 
-        ServiceError::new(error.code(), message).into()
+        error.into()
     }
 }
 
@@ -99,9 +105,8 @@ impl IntoResponse for ApiError {
         response.headers_mut().extend(self.headers);
 
         let is_temporary = matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
-        let workers_value = Rejection::from_message(&self.message).retry_after().and_then(|value| value.parse().ok());
 
-        if let Some(value) = workers_value.or(is_temporary.then_some(RETRY_AFTER_SECONDS)) {
+        if let Some(value) = self.retry_after.or(is_temporary.then_some(RETRY_AFTER_SECONDS)) {
             response.headers_mut().insert(RETRY_AFTER, value);
         }
 

@@ -323,7 +323,7 @@ impl Router {
             Ok((ReplyHead::Ok { .. }, payload)) => split_frames(&payload),
             // The owner runs a version without batching, or is about to leave.
             Ok((ReplyHead::Service(error), _)) => {
-                return same_for_all(&|| AttemptOutcome::Retry(error.message.clone()));
+                return same_for_all(&|| AttemptOutcome::Retry(error.cause().to_owned()));
             }
             Ok((ReplyHead::NotExecuted(reason), _)) => return same_for_all(&|| AttemptOutcome::Retry(reason.clone())),
             Ok((ReplyHead::Overloaded(reason), _)) => {

@@ -40,7 +40,7 @@ use crate::health::HealthBoard;
 use crate::rpc::routes::{LinkIo, RouteTable};
 use crate::rpc::server::{Job, Refusal, RequestObserver, ResponseTarget, Server, Unobserved};
 use crate::rpc::trace::trace_context;
-use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, Rejection, ReplicaReadReason, Reply, Resend};
+use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, ReplicaReadReason, Reply, Resend};
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
 use crate::types::{
     Backoff, Clock, Epoch, KeyHash, PartitionCount, PartitionId, Process, RandomSource, ReadFrom, RequestId, Striped,
@@ -511,7 +511,7 @@ impl Router {
             call.deadline = call.deadline.min(self.now() + timeout);
         }
 
-        let scope = Rejection::of(&error).scope();
+        let scope = retry::RejectionScope::of(&error);
         while call.retry.is_inconclusive(scope) {
             match tokio::time::timeout(self.time_left(call), call.earlier_attempts.next()).await {
                 Ok(Some(response)) => match call.resolve_earlier(response) {
@@ -536,7 +536,8 @@ impl Router {
             // (`DedupHead::age_ms`) as a variable-length integer. `TooLarge` would claim "not executed", but the
             // earlier attempt did fit and may have been executed.
             AttemptOutcome::Done(Err(error @ CallError::TooLarge { .. })) if may_have_executed => {
-                RetryDecision::End(Err(call.retry.timeout_error(partition, call.timeout, error.to_string())))
+                let cause = ServiceError::from(error).cause().to_owned();
+                RetryDecision::End(Err(call.retry.timeout_error(partition, call.timeout, cause)))
             }
             AttemptOutcome::Done(result) => RetryDecision::End(result),
             AttemptOutcome::Retry(reason) => RetryDecision::Retry(reason, Some(backoff)),
@@ -549,11 +550,11 @@ impl Router {
             AttemptOutcome::TooFewReplicas(error)
                 if call.retry.waits_for_replicas(self.parts.clock.now(), call.timeout) =>
             {
-                RetryDecision::Retry(error.message, Some(backoff))
+                RetryDecision::Retry(error.cause().to_owned(), Some(backoff))
             }
-            AttemptOutcome::Rejected(ServiceError { code, message }) if code == UNKNOWN && may_resend => {
-                call.retry.record_unanswered(message.clone());
-                RetryDecision::Retry(message, Some(call.retry.unknown_backoff()))
+            AttemptOutcome::Rejected(error) if error.code == UNKNOWN && may_resend => {
+                call.retry.record_unanswered(error.cause().to_owned());
+                RetryDecision::Retry(error.cause().to_owned(), Some(call.retry.unknown_backoff()))
             }
             AttemptOutcome::TooFewReplicas(error) | AttemptOutcome::Rejected(error) => RetryDecision::Rejected(error),
             AttemptOutcome::NoResponse(reason) if !may_resend => {

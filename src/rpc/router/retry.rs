@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::rpc::wire::{CallError, Rejection, RejectionScope, Resend};
+use crate::rpc::wire::{CallError, Resend};
 use crate::service::ServiceError;
 use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time, may_write};
 
@@ -21,6 +21,29 @@ pub(crate) struct AttemptPath {
     pub(super) epoch: Epoch,
     /// The bus's connect count.
     pub(super) connects: u64,
+}
+
+/// The attempts of a call that a rejection holds for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RejectionScope {
+    ThisAttempt,
+    AllAttempts,
+}
+
+impl RejectionScope {
+    pub(super) fn of(error: &ServiceError) -> Self {
+        match ErrorCode::named(&error.code) {
+            // A request ID that belongs to another request was just as invalid for the earlier attempts.
+            Some(ErrorCode::RequestIdReused) => Self::AllAttempts,
+            // Another caller holds the load permit. If an earlier attempt held it, the retry would have received it.
+            Some(ErrorCode::Loading) => Self::AllAttempts,
+            // The database's verdict on the one execution that the request ID allows.
+            Some(ErrorCode::WriteRefused) => Self::AllAttempts,
+            // The owner has recorded the rejection under the request ID.
+            _ if error.facts.is_final => Self::AllAttempts,
+            _ => Self::ThisAttempt,
+        }
+    }
 }
 
 /// The retry state of one call.
@@ -141,15 +164,14 @@ impl RetryState {
 
     /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may have been executed, or
     /// may yet be. `AnswerGone` is passed on, because it says that an earlier attempt definitely was.
-    pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
-        let rejection = Rejection::of(&error);
+    pub(super) fn rejection_error(&self, partition: PartitionId, mut error: ServiceError) -> CallError {
+        let scope = RejectionScope::of(&error);
+        error.clear_attempt_marks();
+
         match &self.unresolved_reason {
-            Some(earlier_reason)
-                if self.is_inconclusive(rejection.scope()) && error.code != ErrorCode::AnswerGone.as_str() =>
-            {
-                let earlier_reason = Rejection::from_message(earlier_reason).cause();
+            Some(earlier_reason) if self.is_inconclusive(scope) && error.code != ErrorCode::AnswerGone.as_str() => {
                 let reason =
-                    format!("{earlier_reason}, and a retry was rejected with {}: {}", error.code, rejection.cause());
+                    format!("{earlier_reason}, and a retry was rejected with {}: {}", error.code, error.cause());
 
                 CallError::Unknown { partition, reason }
             }
@@ -157,12 +179,9 @@ impl RetryState {
         }
     }
 
-    /// The final error when the call runs out of time.
+    /// The final error when the call runs out of time. `last_reason` is a cause, without a verdict or advice.
     pub(super) fn timeout_error(&self, partition: PartitionId, waited: Duration, last_reason: String) -> CallError {
-        let last_reason = Rejection::from_message(&last_reason).cause().to_owned();
-        let earlier_rejection = self.unresolved_reason.as_deref().map(Rejection::from_message);
-
-        match earlier_rejection.map(Rejection::cause) {
+        match self.unresolved_reason.as_deref() {
             // A read has no effect, so it can be reported as not executed.
             Some(earlier_reason) if !self.may_write => {
                 CallError::Unavailable { partition, waited, reason: earlier_reason.to_owned() }
@@ -272,20 +291,20 @@ mod tests {
         let mut writes = retry_state(Resend::Once(None));
         writes.record_unanswered("owner a did not respond".to_owned());
 
-        for message in [
-            "the key exists",
-            "not executed: the key exists; read it first",
-            "the key exists; not executed",
-            "the key exists; nothing was executed",
+        for error in [
+            ServiceError::new("precondition_failed", "the key exists"),
+            ServiceError::not_executed("precondition_failed", "the key exists"),
+            ServiceError::not_executed("precondition_failed", "the key exists; read it first"),
         ] {
             assert_eq!(
-                writes.rejection_error(PARTITION, ServiceError::new("precondition_failed", message)).to_string(),
+                writes.rejection_error(PARTITION, error).to_string(),
                 "outcome unknown: owner a did not respond, and a retry was rejected with precondition_failed: the key \
                  exists (partition 0); the request may have been executed, so check its effect before retrying"
             );
         }
 
-        writes.record_unanswered("outcome unknown: the first attempt is too old; read the key".to_owned());
+        let too_old = ServiceError::outcome_unknown("the first attempt is too old; read the key");
+        writes.record_unanswered(too_old.cause().to_owned());
         assert_eq!(
             writes
                 .timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "the request deadline had passed".to_owned())
@@ -293,6 +312,22 @@ mod tests {
             "outcome unknown: the first attempt is too old, and the last retry failed: the request deadline had \
              passed (partition 0); the request may have been executed, so check its effect before retrying"
         );
+    }
+
+    #[test]
+    fn only_the_owners_mark_makes_a_rejection_final_and_the_caller_never_sees_it() {
+        let mut writes = retry_state(Resend::Once(None));
+        writes.record_unanswered("silence".to_owned());
+
+        let mut marked = ServiceError::new("precondition_failed", "the key exists");
+        marked.mark_final();
+
+        let imitation = ServiceError::new("precondition_failed", &marked.message);
+        assert_eq!(writes.rejection_error(PARTITION, imitation).code(), "unknown");
+
+        let passed_on = ServiceError::from(writes.rejection_error(PARTITION, marked));
+        assert_eq!(passed_on, ServiceError::new("precondition_failed", "the key exists"));
+        assert_eq!(RejectionScope::of(&passed_on), RejectionScope::ThisAttempt);
     }
 
     #[test]

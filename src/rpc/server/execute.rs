@@ -34,7 +34,7 @@ use super::{PartitionMode, Server};
 use crate::connect::BundledReply;
 use crate::rpc::trace::with_trace_context;
 use crate::rpc::wire::envelope::{BorrowedCallHead, begin_ok_reply};
-use crate::rpc::wire::{DEADLINE_PASSED, Message, Rejection};
+use crate::rpc::wire::{DEADLINE_PASSED, Message};
 use crate::service::{ExecutedNow, Form, Grant, Preparation, Request, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, PartitionId, Time, lazy_timeout};
@@ -419,14 +419,14 @@ impl Server {
             cutoff.record(&self, self.now().since(started), finished.is_some());
         }
 
-        let mut outcome = match finished {
+        let outcome = match finished {
             None if cutoff.is_some() => Err(cutoff::refusal(may_start && !self.parts.service.only_reads(&operation))),
             finished => finished_within(limit, finished),
         };
 
         if let Some(job) = retained_job
-            && let Ok((Err(error), _)) = &mut outcome
-            && Rejection::take_deferred_mark(error)
+            && let Ok((Err(error), _)) = &outcome
+            && error.is_deferred()
             && deadline.since(self.now()) > DEFERRAL_TIME_MIN
             && self.check_open().is_ok()
         {

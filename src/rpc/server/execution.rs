@@ -28,10 +28,9 @@ use super::notice::Notice;
 use super::response::Refusal;
 use super::waiting::until_swept;
 use super::{PartitionMode, RequestSlot, Server};
-use crate::rpc::wire::Rejection;
 use crate::service::{Grant, Preparation, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, ErrorCode, OUTCOME_UNKNOWN, PartitionId, Time, lazy_timeout};
+use crate::types::{Epoch, PartitionId, Time, lazy_timeout};
 
 /// How long a suspended owner executes writes after its followers have responded, before it asks them again.
 const FOLLOWERS_REACHED_TTL: Duration = Duration::from_millis(250);
@@ -356,13 +355,12 @@ impl KeyPermit {
             let result = self.server.interrupt.run_until_cancelled(work).await;
 
             match &result {
-                Some((Err(error), _)) if Rejection::of(error).is_deferred() => self.drop_after_pause(),
+                Some((Err(error), _)) if error.is_deferred() => self.drop_after_pause(),
                 _ => drop(self),
             }
 
             result.unwrap_or_else(|| {
-                let reason = format!("the node left the ring during the execution; {OUTCOME_UNKNOWN}");
-                (Err(ServiceError::new(ErrorCode::Unknown, reason)), None)
+                (Err(ServiceError::outcome_unknown("the node left the ring during the execution")), None)
             })
         })
     }

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::rpc::Rejection;
 use crate::rpc::wire::envelope::{ReplyHead, seal};
 use crate::rpc::wire::{Bus, BusError, Headers, Message, Reply, reply_relay};
 use crate::service::{Request, Service, ServiceError};
@@ -56,7 +55,7 @@ impl Refusal {
             && service.builtin_hooks().key_queue.is_some()
             && !service.only_reads(&request.operation)
         {
-            Rejection::mark_handler_ran(error);
+            error.mark_handler_ran();
         }
     }
 
@@ -79,6 +78,21 @@ impl Refusal {
         match self {
             Self::Service(error) => &error.message,
             Self::NotExecuted(reason) | Self::Overloaded(reason) | Self::Unknown(reason) => reason,
+        }
+    }
+
+    /// The message without a verdict or advice.
+    pub(crate) fn cause(&self) -> &str {
+        match self {
+            Self::Service(error) => error.cause(),
+            other => other.message(),
+        }
+    }
+
+    fn retry_after(&self) -> Option<&str> {
+        match self {
+            Self::Service(error) => error.retry_after(),
+            Self::NotExecuted(_) | Self::Overloaded(_) | Self::Unknown(_) => None,
         }
     }
 
@@ -253,7 +267,7 @@ fn error_headers(rejection: &Refusal) -> Headers {
     ];
 
     let own_value = (rejection.code() == ErrorCode::Overloaded.as_str()).then_some("1");
-    let retry_after = Rejection::from_message(rejection.message()).retry_after().or(own_value);
+    let retry_after = rejection.retry_after().or(own_value);
     headers.extend(retry_after.map(|value| ("Retry-After".to_owned(), value.to_owned())));
 
     headers

@@ -9,6 +9,7 @@ use futures::StreamExt;
 use serde::de::DeserializeOwned;
 
 use crate::service::ServiceError;
+use crate::service::error_facts::Verdict;
 use crate::types::{
     Epoch, ErrorCode, Executed, NOT_EXECUTED, NodeName, OUTCOME_UNKNOWN, PartitionCount, PartitionId, ReadFrom,
     RequestId,
@@ -158,10 +159,18 @@ impl CallError {
 /// Lets a service propagate errors from calls that it makes while handling a request.
 impl From<CallError> for ServiceError {
     fn from(error: CallError) -> Self {
-        match error {
-            CallError::Service(error) => error,
-            other => Self::new(other.code(), other.to_string()),
-        }
+        let verdict = match error {
+            CallError::Service(error) => return error,
+            CallError::Unknown { .. } => Verdict::OutcomeUnknown,
+            CallError::Unavailable { .. } | CallError::Overloaded { .. } | CallError::TooLarge { .. } => {
+                Verdict::NotExecuted
+            }
+        };
+
+        let mut converted = Self::new(error.code(), error.to_string());
+        converted.facts.verdict = Some(verdict);
+        converted.facts.is_safe_to_retry = matches!(error, CallError::Unavailable { .. });
+        converted
     }
 }
 

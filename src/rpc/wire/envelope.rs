@@ -130,6 +130,34 @@ mod as_byte_slice {
     }
 }
 
+/// Follows an error with its facts. They must be the last field of a head, because nodes of release 0.8 omit them.
+mod with_facts {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::or_missing;
+    use crate::rpc::wire::rejection::Rejection;
+    use crate::service::ServiceError;
+    use crate::service::error_facts::ErrorFacts;
+
+    #[derive(Deserialize)]
+    struct Received {
+        error: ServiceError,
+        #[serde(deserialize_with = "or_missing")]
+        facts: Option<ErrorFacts>,
+    }
+
+    pub(super) fn serialize<S: Serializer>(error: &ServiceError, serializer: S) -> Result<S::Ok, S::Error> {
+        (error, Some(&error.facts)).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ServiceError, D::Error> {
+        let Received { mut error, facts } = Received::deserialize(deserializer)?;
+        error.facts = facts.unwrap_or_else(|| Rejection::from_message(&error.message).facts());
+
+        Ok(error)
+    }
+}
+
 impl CallHead {
     /// The form of the request and response payloads.
     pub fn form(&self) -> Form {
@@ -218,7 +246,7 @@ pub enum ReplyHead {
         epoch: Epoch,
     },
     /// The service rejected the request or failed.
-    Service(ServiceError),
+    Service(#[serde(with = "with_facts")] ServiceError),
     /// Not executed; may be retried.
     NotExecuted(String),
     /// Not executed: a limit was reached.
@@ -400,6 +428,42 @@ mod tests {
 
         let (without_id, _) = open::<CallHead>(&seal(&head(), b"payload").unwrap()).unwrap();
         assert_eq!(without_id.once, None);
+    }
+
+    /// The head of an error as release 0.8 writes and reads it: the index of `ReplyHead::Service`, a code and a message.
+    type ErrorHeadOf08 = (u8, String, String);
+
+    fn opened_error(message: &Bytes) -> ServiceError {
+        match open(message).unwrap() {
+            (ReplyHead::Service(error), _) => error,
+            (head, _) => panic!("{head:?}"),
+        }
+    }
+
+    #[test]
+    fn an_error_keeps_its_facts_to_and_from_nodes_of_either_release() {
+        let mut error = ServiceError::worker_status(crate::types::ErrorCode::PreconditionFailed, 409, Some("60"));
+        error.mark_final();
+
+        let message = seal(&ReplyHead::Service(error.clone()), &[]).unwrap();
+        assert_eq!(opened_error(&message).facts, error.facts);
+
+        let (old_head, _) = open::<ErrorHeadOf08>(&message).unwrap();
+        assert_eq!(old_head, (1, error.code, error.message));
+        assert_eq!(opened_error(&seal(&old_head, &[]).unwrap()).facts, error.facts);
+    }
+
+    #[test]
+    fn the_text_of_a_handler_gains_no_facts_between_nodes() {
+        for text in [
+            "not executed: no stock; safe to retry",
+            "the worker responded with 429 (Retry-After: 5); no other attempt was or will be executed",
+        ] {
+            let error = ServiceError::bad_request(text);
+            let message = seal(&ReplyHead::Service(error.clone()), &[]).unwrap();
+
+            assert_eq!(opened_error(&message).facts, error.facts, "{text}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!
 //! - `bus`: the transport trait and its message type.
 //! - `call`: the `Caller` trait, and the options and results of a call.
-//! - `rejection`: the verdict, scope and cause in the wording of an error.
+//! - `rejection`: the facts in the wording of an error that arrives without them.
 //! - `subject`: the subjects of a ring.
 //! - `envelope`: the binary format between nodes.
 //! - `outgoing_head`: encodes a request in that format from borrowed fields.
@@ -39,8 +39,7 @@ pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Sour
 pub(crate) use call::REQUEST_ID_HEADER;
 pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use call::{DEADLINE_PASSED, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
-pub(super) use rejection::RejectionScope;
+pub(crate) use rejection::PARTLY_APPLIED;
 #[cfg(feature = "cli")]
-pub(crate) use rejection::StatedVerdict;
-pub(crate) use rejection::{PARTLY_APPLIED, Rejection};
+pub(crate) use rejection::{Rejection, StatedVerdict};
 pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaReadReason, ReplicaResponse, stale_seconds, with_stale};

@@ -27,7 +27,6 @@ use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
 use crate::http::state_json;
 use crate::metrics::Metrics;
 use crate::node::Ring;
-use crate::rpc::Rejection;
 use crate::service::{Service, ServiceError};
 use crate::sidecar::Passthrough;
 use crate::state::{self, FullReply, InternalOperation, StateClient, StateService};
@@ -167,19 +166,17 @@ fn callers_request_id(
 fn call_error(mut error: ServiceError, is_read: bool) -> ServiceError {
     // An owner can run a call and then defer it. Whichever node ends that call at its deadline need not know.
     if error.code == ErrorCode::Unavailable.as_str() && !is_read {
-        Rejection::mark_handler_ran(&mut error);
+        error.mark_handler_ran();
     }
 
     // A look at the state proves nothing while the turn is still running.
     if error.code == ErrorCode::Unknown.as_str() && !is_read {
-        let cause = Rejection::of(&error).cause();
+        let cause = error.cause();
         let advice = "the turn may have committed or may still be running, so retry only with the same Idempotency-Key";
 
         error = ServiceError::outcome_unknown(format!("{cause}; {advice}"));
     }
 
-    // A rejection must read the same whichever of the ring's attempts it answers.
-    Rejection::remove_final_mark(&mut error);
     error
 }
 

@@ -23,6 +23,7 @@ use super::contract::{MESSAGE_PATH, Nulls, OfferedOperations, TurnResult, encode
 use super::jobs::JobClient;
 use super::response::{TurnExchange, is_default_not_found};
 use crate::consumer::{Batcher, StreamOptions};
+use crate::rpc::Rejection;
 use crate::service::ServiceError;
 use crate::sidecar::contract::{WorkerUrl, not_executed};
 use crate::sidecar::instance::WorkerInstance;
@@ -426,7 +427,7 @@ impl StatefulWorker {
         match kind {
             ExchangeErrorKind::NotSent => (Evidence::None, TurnError::NotStarted(not_executed(reason))),
             ExchangeErrorKind::TooLarge => {
-                let error = ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {reason}"));
+                let error = ServiceError::nothing_changed(ErrorCode::TooLarge, reason);
                 (Evidence::Survived, TurnError::Invalid(error))
             }
             // As after a timeout, the ring does not repeat a call beside a handler that may still be running. The turn
@@ -554,6 +555,11 @@ impl RawHandler for StatefulWorker {
 
     fn is_read(&self, operation: &str) -> bool {
         self.known_operations().offered.reads.iter().any(|name| name == operation)
+    }
+
+    /// The sidecar wrote the start of the message, so the worker's body cannot imitate it.
+    fn restore_facts(&self, rejection: &mut ServiceError) {
+        rejection.facts.retry_after = Rejection::from_message(&rejection.message).retry_after();
     }
 
     fn messages_per_turn(&self) -> Option<usize> {

@@ -63,7 +63,7 @@ impl TurnExchange {
     fn decode<T>(&self, decode: impl FnOnce(&Bytes) -> Result<T, String>) -> Result<T, ServiceError> {
         let invalid = |reason| {
             let path = &self.path;
-            ServiceError::internal(format!("nothing was changed: invalid response to POST {path}: {reason}"))
+            ServiceError::nothing_changed(ErrorCode::Internal, format!("invalid response to POST {path}: {reason}"))
         };
 
         check_uncompressed(&self.response).map_err(|reason| self.blame_setup(invalid(reason)))?;
@@ -73,7 +73,7 @@ impl TurnExchange {
     /// For a fault in the worker's setup. It must not turn a whole backlog of messages into dead letters.
     fn blame_setup(&self, error: ServiceError) -> ServiceError {
         match self.path.as_str() {
-            MESSAGE_PATH | BATCH_PATH => ServiceError::new(ErrorCode::Unavailable, error.message),
+            MESSAGE_PATH | BATCH_PATH => error.with_code(ErrorCode::Unavailable),
             _ => error,
         }
     }
@@ -108,7 +108,7 @@ impl TurnExchange {
 
         passthrough
             .add_to(&mut head, self.response.status(), self.response.headers())
-            .map_err(|reason| ServiceError::internal(format!("nothing was changed: {reason}")))?;
+            .map_err(|reason| ServiceError::nothing_changed(ErrorCode::Internal, reason))?;
 
         Ok(head)
     }
@@ -131,8 +131,8 @@ impl TurnExchange {
         if status.is_client_error()
             && let Some(reason) = describe_invalid_state(response.body())
         {
-            let message = format!("nothing was changed: the worker cannot read the key's state: {reason:.300}");
-            return Err(ServiceError::internal(message));
+            let message = format!("the worker cannot read the key's state: {reason:.300}");
+            return Err(ServiceError::nothing_changed(ErrorCode::Internal, message));
         }
 
         // Only a call can have a handler that responds with 404 on purpose.

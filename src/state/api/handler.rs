@@ -19,7 +19,7 @@ use crate::service::{CallerHeaders, Form, Request, ServiceError};
 use crate::state::data::sends::KeySend;
 use crate::state::jobs::api::{JobAttempt, JobError, JobResult, PendingJob};
 use crate::state::protocol::full_reply::FullReply;
-use crate::types::RequestId;
+use crate::types::{ErrorCode, RequestId};
 
 /// Handles the events of keys whose state the ring keeps. See the [module's example](crate::state).
 ///
@@ -225,6 +225,9 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     /// Called when an operator has replaced or deleted the key's state, or wants one of its jobs to run.
     fn on_repair(&self, _key: &str) {}
 
+    /// Restores the facts of a rejection, which its record lacks.
+    fn restore_facts(&self, _rejection: &mut ServiceError) {}
+
     /// How many timers, how many sends and how many job results the handler can take at once for now.
     fn background_concurrency(&self) -> usize {
         usize::MAX
@@ -257,7 +260,10 @@ impl<H: StateHandler> TypedHandler<H> {
     async fn run_turn(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
         let TurnInput { key, state, .. } = &input;
         let state = state.as_deref().map(serde_json::from_str).transpose().map_err(|error| {
-            ServiceError::internal(format!("nothing was changed: cannot decode the state of key '{key:.64}': {error}"))
+            ServiceError::nothing_changed(
+                ErrorCode::Internal,
+                format!("cannot decode the state of key '{key:.64}': {error}"),
+            )
         })?;
 
         let (mut turn, event) = Turn::begin(input, state);
@@ -293,7 +299,7 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
     async fn run(&self, input: TurnInput) -> Result<TurnOutput, TurnError> {
         let result = AssertUnwindSafe(self.run_turn(input)).catch_unwind().await;
 
-        Ok(result.map_err(|_| ServiceError::internal("nothing was changed: the handler panicked"))??)
+        Ok(result.map_err(|_| ServiceError::nothing_changed(ErrorCode::Internal, "the handler panicked"))??)
     }
 
     async fn run_job(&self, job: JobAttempt) -> Result<Bytes, JobError> {

@@ -17,7 +17,7 @@ use crate::state::data::job::JobSpec;
 use crate::state::data::rows::{MessageId, OutgoingMessage};
 use crate::state::data::sends::KeySend;
 use crate::state::jobs::api::{NewJob, PendingJob};
-use crate::types::RequestId;
+use crate::types::{ErrorCode, RequestId};
 
 /// The effect of a turn on a key's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -337,7 +337,7 @@ impl<S> Turn<S> {
 /// Also decodes the result, because a state that cannot be read back would fail every later turn of its key. A NaN, for
 /// example, is written as `null`.
 fn encode_state<S: Serialize + DeserializeOwned>(state: &S) -> Result<Arc<str>, ServiceError> {
-    let failure = |problem, error| ServiceError::internal(format!("nothing was changed: {problem}: {error}"));
+    let failure = |problem, error| ServiceError::nothing_changed(ErrorCode::Internal, format!("{problem}: {error}"));
 
     let text = serde_json::to_string(state).map_err(|error| failure("cannot encode the new state", error))?;
     serde_json::from_str::<S>(&text).map_err(|error| failure("the new state cannot be read back from JSON", error))?;

@@ -272,11 +272,9 @@ pub(in crate::state) fn check_timer_count(named_timers: usize) -> Result<(), Ser
         return Ok(());
     }
 
-    let message = format!(
-        "nothing was changed: the key would have {named_timers} named timers, over the limit of {NAMED_TIMERS_MAX}"
-    );
+    let message = format!("the key would have {named_timers} named timers, over the limit of {NAMED_TIMERS_MAX}");
 
-    Err(ServiceError::new(ErrorCode::TooLarge, message))
+    Err(ServiceError::nothing_changed(ErrorCode::TooLarge, message))
 }
 
 pub(in crate::state) fn check_job_count(jobs: usize) -> Result<(), ServiceError> {
@@ -284,8 +282,8 @@ pub(in crate::state) fn check_job_count(jobs: usize) -> Result<(), ServiceError>
         return Ok(());
     }
 
-    let message = format!("nothing was changed: the key would have {jobs} jobs, over the limit of {JOBS_PER_KEY_MAX}");
-    Err(ServiceError::new(ErrorCode::TooLarge, message))
+    let message = format!("the key would have {jobs} jobs, over the limit of {JOBS_PER_KEY_MAX}");
+    Err(ServiceError::nothing_changed(ErrorCode::TooLarge, message))
 }
 
 /// Also updates `timers`, apart from their deadlines.

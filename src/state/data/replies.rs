@@ -93,11 +93,14 @@ impl CallIdentity {
     }
 }
 
+/// Counts towards a quota, so it must be the same on nodes of all releases.
+const ERROR_OVERHEAD_BYTES: usize = 48;
+
 /// The memory that a record with this outcome takes.
 pub(in crate::state) fn record_bytes(outcome: &Outcome) -> u64 {
     let content_bytes = match outcome {
         Ok(reply) => reply.len(),
-        Err(error) => size_of::<ServiceError>() + error.code.len() + error.message.len(),
+        Err(error) => ERROR_OVERHEAD_BYTES + error.code.len() + error.message.len(),
     };
 
     RECORD_OVERHEAD_BYTES + content_bytes as u64

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::health::JobCounts;
-use crate::rpc::Rejection;
 use crate::state::api::job_limits::JobLimits;
 use crate::state::data::due::{Stall, StallRank};
 use crate::state::data::job::KeyJob;
@@ -103,7 +102,7 @@ fn find_obstacle(held: &HeldPartition, key: &Arc<str>, quota: &Quota, now: Time)
     // An attempt would only wait for its turn to be durable, and keep its slot from other partitions.
     match durability::check_replicas(grant, CommitRule::Replicated) {
         Ok(()) => durability::sync_problem(grant),
-        Err(error) => Some(Rejection::of(&error).cause().to_owned()),
+        Err(error) => Some(error.cause().to_owned()),
     }
 }
 

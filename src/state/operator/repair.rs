@@ -21,7 +21,7 @@ use crate::state::protocol::operation::InternalOperation;
 use crate::state::turns::executor::TurnExecutor;
 use crate::state::turns::transition::{OwnerResult, TurnCommand, TurnStart};
 use crate::state::turns::validation::parse_key;
-use crate::types::{ErrorCode, JsonText, NOT_EXECUTED, describe_json_error, strip_bom};
+use crate::types::{ErrorCode, JsonText, describe_json_error, strip_bom};
 
 impl TurnExecutor {
     /// A repair is a write without the handler. It is deduplicated, because a late duplicate would undo newer turns.
@@ -187,14 +187,14 @@ fn plan_replacement(payload: &[u8]) -> Result<TurnOutput, ServiceError> {
     let text = strip_bom(payload);
     let invalid = |error| {
         let cause = describe_json_error(text, &error);
-        ServiceError::bad_request(format!("{NOT_EXECUTED}: the state is not valid JSON: {cause}"))
+        ServiceError::not_executed(ErrorCode::BadRequest, format!("the state is not valid JSON: {cause}"))
     };
 
     let state = JsonText::parse(text).map_err(invalid)?.as_str();
 
     // A script whose filter has found nothing would otherwise erase the state.
     if state == "null" {
-        return Err(ServiceError::bad_request(format!("{NOT_EXECUTED}: a state cannot be null")));
+        return Err(ServiceError::not_executed(ErrorCode::BadRequest, "a state cannot be null"));
     }
 
     let effects = TurnEffects { state: Update::Set(state.into()), ..TurnEffects::default() };

@@ -176,7 +176,6 @@ pub(in crate::state) fn check_size(parts: &str, bytes: usize, max_bytes: usize) 
         return Ok(());
     }
 
-    let message =
-        format!("nothing was changed: {parts} have {bytes} bytes together, over the limit of {max_bytes} bytes");
-    Err(ServiceError::new(ErrorCode::TooLarge, message))
+    let message = format!("{parts} have {bytes} bytes together, over the limit of {max_bytes} bytes");
+    Err(ServiceError::nothing_changed(ErrorCode::TooLarge, message))
 }

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use crate::rpc::Rejection;
 use crate::service::{Grant, NotCommitted, Preparation, ReplicationState, ServiceError};
 use crate::types::{ErrorCode, PartitionId, Version, lazy_timeout};
 
@@ -108,7 +107,7 @@ pub(in crate::state) async fn wait_until_durable(grant: &Grant, version: Version
 
     match tokio::time::timeout(DURABLE_TIMEOUT, committed).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(Rejection::of(&error).cause().to_owned()),
+        Ok(Err(error)) => Err(error.cause().to_owned()),
         Err(_) => Err(sync_problem(grant)
             .unwrap_or_else(|| format!("its turn was not replicated and synced to disk within {DURABLE_TIMEOUT:?}"))),
     }
@@ -121,7 +120,7 @@ pub(in crate::state) fn sync_problem(grant: &Grant) -> Option<String> {
 
 fn uncommitted_error(is_read: bool, reason: &str) -> ServiceError {
     match is_read {
-        true => ServiceError::not_executed(ErrorCode::NotEnoughReplicas, format!("{reason}; safe to retry")),
+        true => ServiceError::not_executed(ErrorCode::NotEnoughReplicas, reason).with_retry_advice(),
         false => ServiceError::outcome_unknown(format!("{reason}; retry with the same request ID")),
     }
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use crate::rpc::envelope;
 use crate::service::{CallerHeaders, Form, Request, ResponseHead, ServiceError};
+use crate::types::ErrorCode;
 
 /// Starts a full reply. The random part makes it unlikely that a handler's body needs escaping.
 const REPLY_PREFIX: &[u8] = b"\0nats-ring reply 5e0b7c41a9d34f62\n";
@@ -32,7 +33,7 @@ pub(crate) struct FullReply {
 impl FullReply {
     pub(crate) fn encode(&self) -> Result<Bytes, ServiceError> {
         let sealed = envelope::seal(&(&self.head, &self.rejection), &self.body).map_err(|error| {
-            ServiceError::internal(format!("nothing was changed: cannot record the worker's headers: {error}"))
+            ServiceError::nothing_changed(ErrorCode::Internal, format!("cannot record the worker's headers: {error}"))
         })?;
 
         Ok([REPLY_PREFIX, &sealed].concat().into())

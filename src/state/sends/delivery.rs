@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::rpc::Rejection;
 use crate::service::{Grant, Preparation, Request, ServiceError};
 use crate::state::data::rows::{MessageId, Row};
 use crate::state::data::sends::{KeySend, SendRow};
@@ -88,7 +87,7 @@ async fn check_replicas(grant: &Grant, request: &Request) -> DeliveryOutcome {
     }
 
     let admitted = durability::admit_write(grant, CommitRule::Replicated, request.payload.len(), request.remaining);
-    admitted.await.map_err(|error| Rejection::of(&error).cause().to_owned())
+    admitted.await.map_err(|error| error.cause().to_owned())
 }
 
 fn find_obstacle(store: &StateStore, held: &HeldPartition) -> Option<String> {

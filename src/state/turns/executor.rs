@@ -20,7 +20,7 @@ use super::subjects::PublishRules;
 use super::transition::{OpenTurn, OwnerResult, TurnCommand, TurnKind, TurnStart, UncommittedOutcome, is_rejection};
 use super::validation::{check_effects, check_event, parse_key};
 use crate::node::{Ring, WeakRing};
-use crate::rpc::{Rejection, current_trace};
+use crate::rpc::current_trace;
 use crate::service::{Form, Grant, Request, ServiceError};
 use crate::state::api::handler::{RawHandler, TurnError, TurnOutput};
 use crate::state::api::turn::RequestedSend;
@@ -65,13 +65,17 @@ impl TurnExecutor {
             finished.outcome = finished.outcome.and_then(bare_outcome);
         }
 
+        if let Err(error) = &mut finished.outcome {
+            self.handler.restore_facts(error);
+        }
+
         // The router need not wait for its unanswered attempts, because they would get the recorded rejection too.
         if is_ring_retry
             && !is_read
             && let Err(rejection) = &mut finished.outcome
             && is_rejection(rejection)
         {
-            Rejection::mark_final(rejection);
+            rejection.mark_final();
         }
 
         Ok(finished)
@@ -258,9 +262,8 @@ impl TurnExecutor {
         let max_bytes = self.store.change_max_bytes;
         if output.reply.len() > max_bytes {
             let size = output.reply.len();
-            let message =
-                format!("nothing was changed: the reply has {size} bytes, over the limit of {max_bytes} bytes");
-            return Err(ServiceError::new(ErrorCode::TooLarge, message));
+            let message = format!("the reply has {size} bytes, over the limit of {max_bytes} bytes");
+            return Err(ServiceError::nothing_changed(ErrorCode::TooLarge, message));
         }
 
         check_effects(&output.effects, &*self.handler, &self.publish_rules)
@@ -269,7 +272,7 @@ impl TurnExecutor {
 
 /// Makes the ring repeat the request.
 fn deferred(mut error: ServiceError) -> ServiceError {
-    Rejection::mark_deferred(&mut error);
+    error.mark_deferred();
     error
 }
 

@@ -8,7 +8,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use super::executor::TurnExecutor;
-use crate::rpc::{Rejection, traced};
+use crate::rpc::traced;
+use crate::service::ServiceError;
 use crate::state::data::due::{AttemptQueue, DueAttempt, DueKind};
 use crate::state::protocol::operation::InternalOperation;
 use crate::types::{PartitionId, Throttle, Time};
@@ -240,7 +241,7 @@ impl DueScheduler<'_> {
 
         let call = ring.call(attempt.key.as_bytes(), operation.name(), Bytes::new()).timeout(self.timeout);
         let result = traced(trace, async { call.await }).await;
-        let failure = result.err().map(|error| Rejection::from_message(&error.to_string()).for_operator().to_owned());
+        let failure = result.err().map(|error| ServiceError::from(error).for_operator().to_owned());
 
         let store = &self.executor.store;
         let now = store.clock.now();

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use super::validation::has_effect;
-use crate::rpc::Rejection;
 use crate::service::{CallerHeaders, Grant, Request, ServiceError};
 use crate::state::api::handler::{TurnEvent, TurnInput, TurnOutput};
 use crate::state::api::messages::TurnMessages;
@@ -290,9 +289,9 @@ impl OpenTurn {
     /// that the ring repeats until its deadline can also have run at a previous owner.
     pub(super) fn explain(&self, mut error: ServiceError, has_run: bool) -> ServiceError {
         if let TurnKind::Write(identity) = self.kind
-            && (has_run || identity.is_some() && Rejection::of(&error).is_deferred())
+            && (has_run || identity.is_some() && error.is_deferred())
         {
-            Rejection::mark_handler_ran(&mut error);
+            error.mark_handler_ran();
         }
 
         error
@@ -323,10 +322,13 @@ impl OpenTurn {
         match &self.kind {
             TurnKind::Write(identity) => change.reply = identity.map(|call| call.reply_row(&outcome, dedup_window)),
             TurnKind::Read(operation, state, _) if has_effect(effects, state.as_deref()) => {
-                return Err(ServiceError::internal(format!(
-                    "nothing was changed: '{operation}' is declared as a read, but tried to change the state or timer, \
+                return Err(ServiceError::nothing_changed(
+                    ErrorCode::Internal,
+                    format!(
+                        "'{operation}' is declared as a read, but tried to change the state or timer, \
                      or to publish or send, or to start or cancel a job"
-                )));
+                    ),
+                ));
             }
             TurnKind::Read(..) => {}
             TurnKind::Timer(name) => {

@@ -38,13 +38,12 @@ pub(super) fn check_effects(
     handler: &dyn RawHandler,
     publish_rules: &PublishRules,
 ) -> Result<(), ServiceError> {
-    let invalid = |reason: String| ServiceError::internal(format!("nothing was changed: {reason}"));
+    let invalid = |reason: String| ServiceError::nothing_changed(ErrorCode::Internal, reason);
 
     let sends = effects.sends.len();
     if sends > SENDS_PER_TURN_MAX {
-        let message =
-            format!("nothing was changed: the turn has {sends} sends, over the limit of {SENDS_PER_TURN_MAX}");
-        return Err(ServiceError::new(ErrorCode::TooLarge, message));
+        let message = format!("the turn has {sends} sends, over the limit of {SENDS_PER_TURN_MAX}");
+        return Err(ServiceError::nothing_changed(ErrorCode::TooLarge, message));
     }
 
     check_timer_count(new_timer_names(effects).count())?;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::rpc::Rejection;
 use crate::rpc::server::Server;
 use crate::rpc::server::response::Refusal;
 use crate::service::{Request, ServiceError};
@@ -59,7 +58,7 @@ impl Cutoff {
 pub(super) fn refusal(has_started: bool) -> Refusal {
     let mut error = ServiceError::safe_to_retry("too little time was left after the wait for the key");
     if has_started {
-        Rejection::mark_handler_ran(&mut error);
+        error.mark_handler_ran();
     }
 
     Refusal::Service(error)

@@ -1,13 +1,8 @@
 //! The kinds of failure that the state machine tells apart.
-//!
-//! Inputs and the response to an offer carry a failure as a string. The markers below encode the
-//! kind in that string, so they must not be reworded. The state machine decodes each string once, on arrival.
 
-/// The prefix of a [`FailureKind::Restore`].
-pub(crate) const RESTORE_FAILED: &str = "restore failed: ";
-/// The prefix of a [`FailureKind::Snapshot`].
-pub(crate) const SNAPSHOT_FAILED: &str = "snapshot failed: ";
-/// The whole text of a [`FailureKind::OnProbation`]. Part of the wire format.
+use std::fmt::Display;
+
+/// The whole response to an offer for a [`FailureKind::OnProbation`]. Part of the wire format.
 pub(super) const ON_PROBATION: &str = "the target's hooks are failing";
 
 /// The cause of a [`StepFailure`].
@@ -23,25 +18,32 @@ pub(crate) enum FailureKind {
 }
 
 /// A failed hook, transfer or offer.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StepFailure {
     pub(crate) kind: FailureKind,
-    /// The text for events and logs, including any marker.
+    /// The text for events and logs.
     pub(crate) reason: String,
 }
 
 impl StepFailure {
-    pub(crate) fn decode(reason: String) -> Self {
-        let kind = if reason.starts_with(RESTORE_FAILED) {
-            FailureKind::Restore
-        } else if reason.starts_with(SNAPSHOT_FAILED) {
-            FailureKind::Snapshot
-        } else if reason == ON_PROBATION {
-            FailureKind::OnProbation
-        } else {
-            FailureKind::Other
-        };
+    pub(crate) fn restore(cause: impl Display) -> Self {
+        Self { kind: FailureKind::Restore, reason: format!("restore failed: {cause}") }
+    }
+
+    pub(crate) fn snapshot(cause: impl Display) -> Self {
+        Self { kind: FailureKind::Snapshot, reason: format!("snapshot failed: {cause}") }
+    }
+
+    /// The target runs no hook before it responds to an offer, so no service can have chosen `reason`.
+    pub(super) fn rejected_offer(reason: String) -> Self {
+        let kind = if reason == ON_PROBATION { FailureKind::OnProbation } else { FailureKind::Other };
 
         Self { kind, reason }
+    }
+}
+
+impl From<String> for StepFailure {
+    fn from(reason: String) -> Self {
+        Self { kind: FailureKind::Other, reason }
     }
 }

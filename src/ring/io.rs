@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::event::{Event, Origin};
+use super::failure::StepFailure;
 use crate::coord::{CasError, Key, MemberFacts, Record, Revision, Update, WatchScope};
 use crate::service::Release;
 use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, Time};
@@ -63,7 +64,7 @@ pub(crate) enum Input {
     /// A compare-and-set completed.
     Cas { op: OpId, result: Result<Revision, CasError> },
     /// A hook returned.
-    Hook { op: OpId, result: Result<(), String> },
+    Hook { op: OpId, result: Result<(), StepFailure> },
     /// The requests of a partition that was parked at `epoch` are no longer executing.
     Idle { partition: PartitionId, epoch: Epoch },
     /// A handoff is waiting for calls in the service, so its time limit starts again.
@@ -79,7 +80,7 @@ pub(crate) enum Input {
     /// The queue of requests parked for a handoff has reached three quarters of its limit.
     Pressure { partition: PartitionId },
     /// The transfer of a partition's state has failed, or the handoff's target has acknowledged this many bytes.
-    Transferred { partition: PartitionId, epoch: Epoch, result: Result<u64, String> },
+    Transferred { partition: PartitionId, epoch: Epoch, result: Result<u64, StepFailure> },
     /// Recovery of a partition ended. The result has the survivors with all of this node's writes, which may omit this
     /// node itself, or the reason why this node has no usable replica.
     Recovered { partition: PartitionId, epoch: Epoch, result: Result<Vec<NodeId>, String> },

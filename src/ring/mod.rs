@@ -20,7 +20,7 @@ mod view;
 
 pub(crate) use congestion::CongestionWindow;
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
-pub(crate) use failure::{FailureKind, RESTORE_FAILED, SNAPSHOT_FAILED, StepFailure};
+pub(crate) use failure::StepFailure;
 pub(crate) use io::{
     CopySet, IncarnationOutcome, Offer, OpId, RecoveryTerms, RefillOutcome, RefillRequest, YieldCause,
 };

@@ -6,7 +6,7 @@
 use super::source::{Source, string_literals};
 use super::{assert_none, product_files};
 
-const DECODERS: &[&str] = &["src/rpc/wire/rejection.rs", "src/ring/failure.rs"];
+const DECODERS: &[&str] = &["src/rpc/wire/rejection.rs"];
 
 const SEARCHES: &[&str] =
     &["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split_once", "rsplit_once"];

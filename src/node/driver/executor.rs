@@ -29,7 +29,7 @@ use crate::node::replication::{
     run_refill,
 };
 use crate::ring::io::{Action, Input};
-use crate::ring::{Offer, OpId, Origin, RecoveryTerms, RefillOutcome, RefillRequest, SNAPSHOT_FAILED};
+use crate::ring::{Offer, OpId, Origin, RecoveryTerms, RefillOutcome, RefillRequest, StepFailure};
 use crate::rpc::envelope::OfferHead;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Message, RouteTable};
@@ -375,7 +375,7 @@ impl Executor {
             let result = result.map_err(|_| "the partition's replicas could not be brought up to date".to_owned());
 
             // Zero bytes were transferred.
-            Input::Transferred { partition, epoch, result: result.map(|_| 0) }
+            Input::Transferred { partition, epoch, result: result.map(|_| 0).map_err(StepFailure::from) }
         });
     }
 
@@ -471,7 +471,7 @@ impl Executor {
     /// Streams the partition's state to a handoff target that has no in-sync replica.
     fn transfer(&mut self, partition: PartitionId, epoch: Epoch, to: &NodeId) {
         let Some((grant, _)) = self.grants.get(&partition).cloned() else {
-            let result = Err("this node no longer owns the partition".to_owned());
+            let result = Err("this node no longer owns the partition".to_owned().into());
             return self.send_input(Input::Transferred { partition, epoch, result });
         };
 
@@ -491,15 +491,16 @@ impl Executor {
         let work = async move {
             let sending =
                 transfer::send(&*bus, &*service, &grant, &*clock, &timing, &subject, stream, &activity, &window);
-            catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|result| result)
+            catch_panic(sending).await.map_err(StepFailure::snapshot).and_then(|result| result)
         };
 
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
         self.spawn_input(async move {
-            let result = call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned())).map(|completed| {
-                *summary.lock() = Some(completed);
-                completed.bytes
-            });
+            let result =
+                call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned().into())).map(|completed| {
+                    *summary.lock() = Some(completed);
+                    completed.bytes
+                });
 
             Input::Transferred { partition, epoch, result }
         });

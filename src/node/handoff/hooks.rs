@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::offers::TransferredState;
 use crate::node::base::{catch_panic, catch_panic_sync};
-use crate::ring::RESTORE_FAILED;
+use crate::ring::StepFailure;
 use crate::service::{BoxError, Grant, Release, Service};
 use crate::types::guard::{self, Guard};
 use crate::types::{Clock, PartitionCount, PartitionId, Process};
@@ -96,33 +96,33 @@ impl Hooks {
         grants: Vec<Grant>,
         transferred: Vec<(PartitionId, TransferredState)>,
         clock: &dyn Clock,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepFailure> {
         for (partition, TransferredState { chunks, created_at }) in transferred {
             if let Some(grant) = grants.iter().find(|grant| grant.partition == partition) {
                 let created_at = if guard::holds(Guard::TransferAge) { created_at } else { clock.now() };
                 let restored = run_hook(self.service.restore(grant, chunks, clock.now().since(created_at))).await;
-                restored.map_err(|reason| format!("{RESTORE_FAILED}{reason}"))?;
+                restored.map_err(StepFailure::restore)?;
 
                 // Another node may own the partition by now. If not, the old owner resumes with its state.
                 if !grant.is_current() && guard::holds(Guard::NoHookWhileSuspended) {
-                    return Err(format!("{RESTORE_FAILED}the node's lease lapsed during the call"));
+                    return Err(StepFailure::restore("the node's lease lapsed during the call"));
                 }
             }
         }
 
-        run_hook(self.service.on_own(&grants)).await
+        Ok(run_hook(self.service.on_own(&grants)).await?)
     }
 
     /// Tells the service that the state it kept for these partitions is still current, then calls `on_own`. The service
     /// may have missed an epoch that was never served, and would otherwise consider the state stale.
-    pub(in crate::node) async fn resume(&self, grants: Vec<Grant>) -> Result<(), String> {
+    pub(in crate::node) async fn resume(&self, grants: Vec<Grant>) -> Result<(), StepFailure> {
         catch_panic_sync(|| grants.iter().for_each(|grant| self.service.follow(grant.partition)))?;
-        run_hook(self.service.on_own(&grants)).await
+        Ok(run_hook(self.service.on_own(&grants)).await?)
     }
 
     /// Calls `on_release`.
-    pub(in crate::node) async fn release(&self, grants: Vec<Grant>, reason: Release) -> Result<(), String> {
-        run_hook(self.service.on_release(&grants, reason)).await
+    pub(in crate::node) async fn release(&self, grants: Vec<Grant>, reason: Release) -> Result<(), StepFailure> {
+        Ok(run_hook(self.service.on_release(&grants, reason)).await?)
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
     #[tokio::test]
     async fn hook_panic_is_reported_as_an_error() {
         let hooks = Hooks::new(Arc::new(StubService), PartitionCount::DEFAULT);
-        let error = hooks.release(Vec::new(), Release::Lost).await.unwrap_err();
+        let error = hooks.release(Vec::new(), Release::Lost).await.unwrap_err().reason;
         assert!(error.contains("on purpose"), "{error}");
     }
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::activity::TransferActivity;
-use crate::ring::{SNAPSHOT_FAILED, Timing};
+use crate::ring::{StepFailure, Timing};
 use crate::rpc::envelope::{ChunkHead, FarewellHead, Verdict, open, seal};
 use crate::rpc::subject::Intent;
 use crate::rpc::{Bus, RequestError};
@@ -62,7 +62,7 @@ pub(in crate::node) async fn send(
     stream: u64,
     activity: &TransferActivity,
     window: &ChunkWindow,
-) -> Result<TransferSummary, String> {
+) -> Result<TransferSummary, StepFailure> {
     let record_progress = || activity.record((grant.partition, grant.epoch()));
 
     // `on_release` has returned.
@@ -75,7 +75,7 @@ pub(in crate::node) async fn send(
 
     let chunks = futures::stream::try_unfold(chunks, move |mut chunks| async move {
         let chunk = within_hook_limit(hook_limit, chunks.try_next()).await?;
-        Ok::<_, String>(chunk.map(|chunk| (chunk, chunks)))
+        Ok::<_, StepFailure>(chunk.map(|chunk| (chunk, chunks)))
     });
 
     let numbered = chunks.boxed().zip(futures::stream::iter(0u32..));
@@ -109,10 +109,13 @@ pub(in crate::node) async fn send(
 }
 
 /// Waits for one step of the service's `snapshot`. A step that reaches the limit is cancelled.
-async fn within_hook_limit<T>(limit: Duration, step: impl Future<Output = Result<T, BoxError>>) -> Result<T, String> {
+async fn within_hook_limit<T>(
+    limit: Duration,
+    step: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, StepFailure> {
     match tokio::time::timeout(limit, step).await {
-        Ok(result) => result.map_err(|error| format!("{SNAPSHOT_FAILED}{error}")),
-        Err(_) => Err(format!("{SNAPSHOT_FAILED}no result within {limit:?}")),
+        Ok(result) => result.map_err(StepFailure::snapshot),
+        Err(_) => Err(StepFailure::snapshot(format!("no result within {limit:?}"))),
     }
 }
 
@@ -121,9 +124,9 @@ async fn send_acknowledged(
     bus: &dyn Bus,
     subject: &str,
     head: ChunkHead,
-    chunk: Result<Bytes, String>,
+    chunk: Result<Bytes, StepFailure>,
     timeout: Duration,
-) -> Result<u64, String> {
+) -> Result<u64, StepFailure> {
     let payload = chunk?;
     let message =
         seal(&ChunkHead { checksum: xxh3_64(&payload), ..head }, &payload).map_err(|error| error.to_string())?;

@@ -16,7 +16,7 @@ use super::progress::FullSyncProgress;
 use super::wire::{RecoveryRequest, RecoveryResponse, WireResponse};
 use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
-use crate::ring::{Event, FailureKind, SNAPSHOT_FAILED, StepFailure};
+use crate::ring::{Event, StepFailure};
 use crate::service::ServiceError;
 use crate::types::guard::{Guard, holds};
 use crate::types::{Backoff, ErrorCode, NodeId, Throttle, Time, Version};
@@ -149,6 +149,7 @@ impl FullSyncSender<'_> {
     async fn send_all(&self) -> Result<u32, ReplicationFailure> {
         let context = self.context;
         let max_bytes = context.bus.max_payload().saturating_sub(CHUNK_OVERHEAD_BYTES);
+        let snapshot_failure = |error| self.report_snapshot_failure(error);
         let chunks = context.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(snapshot_failure)?;
         let numbered = chunks.map_err(snapshot_failure).boxed().zip(futures::stream::iter(0_u32..));
 
@@ -211,6 +212,21 @@ impl FullSyncSender<'_> {
         }
     }
 
+    /// Reports an error of the service's snapshot as a failed hook, and returns the failure of the full sync.
+    fn report_snapshot_failure(&self, error: crate::service::BoxError) -> ReplicationFailure {
+        // Replication starts before `on_own` and ends after a handoff, so a service may rightly say that it is not the
+        // owner.
+        if error.downcast_ref::<ServiceError>().is_some_and(|error| error.code == ErrorCode::Unavailable.as_str()) {
+            return ReplicationFailure::Told(ReplicationResponse::Refused(error.to_string()));
+        }
+
+        let reason = StepFailure::snapshot(error).reason;
+        let partitions = vec![self.leader.partition()];
+        self.context.events.emit(Event::HookFailed { hook: "snapshot", partitions, reason: reason.clone() });
+
+        ReplicationFailure::Told(ReplicationResponse::Refused(reason))
+    }
+
     fn emit_result(&self, result: &Result<(), ReplicationFailure>) {
         let Some(progress) = self.leader.full_sync_progress(self.to) else { return };
 
@@ -222,13 +238,7 @@ impl FullSyncSender<'_> {
         match result {
             Ok(()) => self.context.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
             Err(failure) => {
-                let StepFailure { kind, reason } = StepFailure::decode(describe_failure(failure));
-                if kind == FailureKind::Snapshot {
-                    let partitions = vec![partition];
-                    let reason = reason.clone();
-                    self.context.events.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
-                }
-
+                let reason = describe_failure(failure);
                 self.context.events.emit(Event::CopyFailed { partition, to: to.clone(), bytes, reason });
             }
         }
@@ -274,7 +284,9 @@ pub(super) async fn full_sync(
     let result = tokio::select! {
         biased;
         // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
-        result = catch_panic(sender.run()) => result.unwrap_or_else(|panic| Err(snapshot_failure(panic.into()))),
+        result = catch_panic(sender.run()) => {
+            result.unwrap_or_else(|panic| Err(sender.report_snapshot_failure(panic.into())))
+        }
         // A request to a dead learner would hold the permit until it times out, and delay the syncs that replace it.
         () = leader.full_sync_cancelled(to, stream) => Err(ReplicationFailure::Timeout),
     };
@@ -306,13 +318,4 @@ fn expect_accepted(response: ReplicationResponse) -> Result<(), ReplicationFailu
         ReplicationResponse::Accepted | ReplicationResponse::At(_) => Ok(()),
         response => Err(ReplicationFailure::Told(response)),
     }
-}
-
-fn snapshot_failure(error: crate::service::BoxError) -> ReplicationFailure {
-    // Replication starts before `on_own` and ends after a handoff, so a service may rightly say that it is not the
-    // owner.
-    let is_not_owner =
-        error.downcast_ref::<ServiceError>().is_some_and(|error| error.code == ErrorCode::Unavailable.as_str());
-    let reason = if is_not_owner { error.to_string() } else { format!("{SNAPSHOT_FAILED}{error}") };
-    ReplicationFailure::Told(ReplicationResponse::Refused(reason))
 }

@@ -84,7 +84,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
         }
         Input::Heard { partition, epoch, node } => followers::responded(state, partition, epoch, &node),
         Input::Hook { op, result } => {
-            hooks::hook_done(state, op, result.map_err(StepFailure::decode));
+            hooks::hook_done(state, op, result);
             shutdown::finish_if_losses_notified(state);
         }
         Input::Idle { partition, epoch } => handoff::mark_idle(&mut state.slots, partition, epoch),
@@ -94,12 +94,10 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::JobGrace(grace) => state.job_grace = grace,
         Input::JobsEnded { op, partition } => grace::end_wait(state, op, partition),
         Input::Pressure { partition } => handoff::abandon_under_pressure(state, partition),
-        Input::Transferred { partition, epoch, result } => {
-            handoff::transfer_done(state, partition, epoch, result.map_err(StepFailure::decode));
-        }
+        Input::Transferred { partition, epoch, result } => handoff::transfer_done(state, partition, epoch, result),
         Input::Offered { op, offer } => handoff::handle_offer(state, op, &offer),
         Input::OfferRefused { partition, epoch, reason } => {
-            handoff::offer_rejected(state, partition, epoch, StepFailure::decode(reason));
+            handoff::offer_rejected(state, partition, epoch, StepFailure::rejected_offer(reason));
         }
         Input::Connection(up) => own_lease::connection_changed(state, up),
         Input::StoreReset(reason) => shutdown::store_reset(state, reason),

@@ -233,7 +233,7 @@ fn transfer_failure_while_nats_is_down_is_abandoned_after_reconnect_without_serv
     let revision = own_claim(&harness);
     harness.now_ms += LEASE_MS;
 
-    let result = Err("no answer".to_owned());
+    let result = Err("no answer".to_owned().into());
     let failed_transfer = Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result };
     assert_eq!(without_lease_actions(harness.feed(failed_transfer)), reclaim_actions(revision)[..2]);
 

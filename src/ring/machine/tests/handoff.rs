@@ -2,6 +2,7 @@
 
 use super::harness::{Harness, LEASE_MS, claim, id, lease, member, no_response, plan, timing};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
+use crate::ring::StepFailure;
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::ring::status::PartitionState;
@@ -348,11 +349,14 @@ fn a_failure_event_names_the_hook_that_failed() {
         hooks.collect::<Vec<_>>()
     };
 
-    for (reason, hook) in [("no disk", "on_own"), ("restore failed: no disk", "restore")] {
+    let restore = StepFailure::restore("no disk");
+    let same_text = StepFailure::from(restore.reason.clone());
+
+    for (failure, hook) in [("no disk".to_owned().into(), "on_own"), (same_text, "on_own"), (restore, "restore")] {
         let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
         harness.offer(0, 3, 3, id("n2", 1));
         harness.ack("own.0");
-        harness.hook(Err(reason));
+        harness.end_hook(Err(failure));
         assert_eq!(failed(&harness), [hook]);
     }
 
@@ -360,7 +364,7 @@ fn a_failure_event_names_the_hook_that_failed() {
     harness.feed(idle(4));
     harness.hook(Ok(()));
 
-    let result = Err("snapshot failed: no disk".to_owned());
+    let result = Err(StepFailure::snapshot("no disk"));
     harness.feed(Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result });
     assert_eq!(failed(&harness), ["snapshot"]);
 }

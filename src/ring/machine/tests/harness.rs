@@ -313,8 +313,13 @@ impl Harness {
 
     /// Completes the oldest running hook.
     pub(super) fn hook(&mut self, result: Result<(), &str>) -> Vec<String> {
+        self.end_hook(result.map_err(|reason| reason.to_owned().into()))
+    }
+
+    /// Like `hook`, for a failure of any kind.
+    pub(super) fn end_hook(&mut self, result: Result<(), crate::ring::StepFailure>) -> Vec<String> {
         let op = self.hooks.remove(0);
-        self.feed(Input::Hook { op, result: result.map_err(str::to_owned) })
+        self.feed(Input::Hook { op, result })
     }
 
     pub(super) fn offer(&mut self, partition: u16, epoch: u64, revision: u64, from: NodeId) -> Vec<String> {

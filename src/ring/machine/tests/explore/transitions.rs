@@ -366,7 +366,7 @@ impl State {
             }
             InboxItem::Transferred { to, partition, epoch } => {
                 let is_present = self.machine_of(&to).is_some();
-                let result = if is_present { Ok(1) } else { Err("no responders".to_owned()) };
+                let result = if is_present { Ok(1) } else { Err("no responders".to_owned().into()) };
                 Input::Transferred { partition, epoch, result }
             }
             InboxItem::CaughtUp { partition, epoch, node, op } => match self.machine_of(&node) {

@@ -283,13 +283,13 @@ impl World {
         }
 
         self.checker.hook_ended(process, run_id, op, result.is_ok());
-        self.deliver(process, session, Input::Hook { op, result })
+        self.deliver(process, session, Input::Hook { op, result: result.map_err(Into::into) })
     }
 
     fn transfer(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
         let session = self.processes[process].session;
         let failed = self.faulty && self.roll_percent(self.fault_rates.lost);
-        let result = if failed { Err("chunk lost".to_owned()) } else { Ok(100) };
+        let result = if failed { Err("chunk lost".to_owned().into()) } else { Ok(100) };
         let max_delay = if self.faulty && self.roll_percent(5) { 2 * LEASE } else { 40 * MS };
         let delay = self.rng.random_range(MS..=max_delay);
 

@@ -3,9 +3,11 @@
 //! A group that is too large for the handler's time or for the limits of a turn is repeated one message at a time. The
 //! limit therefore starts low, so that many keys with a backlog do not overload the handler, and a failure halves it.
 
+use crate::types::WindowRange;
+
 const FIRST_LIMIT: usize = 32;
 /// The limit rises only after a full group, so it must always allow one.
-const LIMIT_MIN: usize = 2;
+const RANGE: WindowRange = WindowRange::at_least(2);
 /// After a failure, a success raises the limit only by this fraction. Faster growth would soon fail again.
 const GROWTH_DIVISOR: usize = 8;
 
@@ -28,7 +30,7 @@ impl GroupLimit {
 
     /// A group of this many messages has failed.
     pub(super) fn on_congestion(&mut self, messages: usize) {
-        self.messages = messages.div_ceil(2).max(LIMIT_MIN);
+        self.messages = RANGE.split(messages);
         self.has_failed = true;
     }
 
@@ -38,7 +40,11 @@ impl GroupLimit {
             return;
         }
 
-        self.messages += if self.has_failed { self.messages.div_ceil(GROWTH_DIVISOR) } else { self.messages };
+        if self.has_failed {
+            self.messages += self.messages.div_ceil(GROWTH_DIVISOR);
+        } else {
+            self.messages = RANGE.double(self.messages);
+        }
     }
 }
 

@@ -5,22 +5,20 @@
 
 use std::time::Duration;
 
+use crate::types::{ResponseTimes, WindowRange};
+
 /// A pull of the usual size has this many bytes. A larger message is pulled by itself.
 pub(super) const PULL_BYTES: usize = 256 * 1024;
 /// The largest pull, in pulls of the usual size.
 pub(super) const SCALE_MAX: usize = 4;
-/// A pull that takes longer may be holding up the node's other traffic on a slow link.
-const PROMPT_TIME: Duration = Duration::from_millis(200);
+const SCALES: WindowRange = WindowRange { min: 1, max: SCALE_MAX };
+/// A slow pull may be holding up the node's other traffic on a slow link.
+const TIMES: ResponseTimes =
+    ResponseTimes { success_below: Duration::from_millis(100), congestion_above: Duration::from_millis(200) };
 
 /// The scale of the pull that follows a full one, which had this `scale` and took `elapsed`.
 pub(super) fn next_scale(scale: usize, elapsed: Duration) -> usize {
-    if elapsed < PROMPT_TIME / 2 {
-        (scale * 2).min(SCALE_MAX)
-    } else if elapsed > PROMPT_TIME {
-        scale.div_ceil(2)
-    } else {
-        scale
-    }
+    SCALES.after_response(scale, elapsed, TIMES)
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::types::Time;
+use crate::types::{Time, WindowRange};
+
+const RANGE: WindowRange = WindowRange::at_least(1);
 
 /// Why a partition needs work. The most urgent reason sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,8 +61,8 @@ impl CongestionWindow {
     /// `settling_time`. With nothing in flight, the overload has another cause and the limit stays.
     pub(crate) fn on_congestion(&mut self, now: Time, in_flight: usize, settling_time: Duration) {
         if in_flight > 0 && now >= self.settles_at {
-            *self =
-                Self { limit: (self.limit.min(in_flight) / 2).max(1), successes: 0, settles_at: now + settling_time };
+            let limit = RANGE.halve(self.limit.min(in_flight));
+            *self = Self { limit, successes: 0, settles_at: now + settling_time };
         }
     }
 }

@@ -6,11 +6,10 @@ use std::time::Duration;
 use crate::cli::common::client::call_failure;
 use crate::cli::common::exit::CliError;
 use crate::rpc::CallError;
-use crate::types::{BootClock, Clock, ErrorCode, Time};
+use crate::types::{BootClock, Clock, ErrorCode, ResponseTimes, Time, WindowRange};
 
-const MIN_BYTES: usize = 2 * 1024;
 const INITIAL_BYTES: usize = 32 * 1024;
-const MAX_BYTES: usize = 512 * 1024;
+const BYTES_RANGE: WindowRange = WindowRange { min: 2 * 1024, max: 512 * 1024 };
 /// The size doubles after a response within the first fraction (1/n) of the timeout, and halves after the second.
 const FAST_DIVISOR: u32 = 20;
 const SLOW_DIVISOR: u32 = 5;
@@ -44,11 +43,10 @@ impl RequestPacing {
         let response = request.await;
         let elapsed = BootClock.now().since(started_at);
 
-        if elapsed < self.timeout / FAST_DIVISOR {
-            self.bytes.store(MAX_BYTES.min(self.bytes() * 2), Ordering::Relaxed);
-        } else if elapsed > self.timeout / SLOW_DIVISOR {
-            self.bytes.store(MIN_BYTES.max(self.bytes() / 2), Ordering::Relaxed);
-        }
+        let times =
+            ResponseTimes { success_below: self.timeout / FAST_DIVISOR, congestion_above: self.timeout / SLOW_DIVISOR };
+        let resize = |bytes| BYTES_RANGE.after_response(bytes, elapsed, times);
+        self.bytes.update(Ordering::Relaxed, Ordering::Relaxed, resize);
 
         response
     }

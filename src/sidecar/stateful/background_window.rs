@@ -6,6 +6,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use crate::types::WindowRange;
+
 /// The size while few turns are running.
 const IDLE_SIZE: usize = 4;
 /// A turn that succeeds within this time has not waited long in the worker's queue.
@@ -57,7 +59,11 @@ impl BackgroundWindow {
     /// Called after each health check. Grows only as far as the window is used, so that a burst starts small.
     pub(super) fn adjust(&self, is_congested: bool) {
         let peak = self.peak.swap(self.running.load(Ordering::Relaxed), Ordering::Relaxed);
-        let size = if is_congested { (self.size() / 2).max(1) } else { (peak * 2).max(IDLE_SIZE) };
+        let size = if is_congested {
+            WindowRange::at_least(1).halve(self.size())
+        } else {
+            WindowRange::at_least(IDLE_SIZE).double(peak)
+        };
 
         self.size.store(size, Ordering::Relaxed);
     }

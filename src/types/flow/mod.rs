@@ -8,8 +8,10 @@ mod backoff;
 mod chunk_window;
 mod thread_limit;
 mod window;
+mod window_range;
 
 pub(crate) use backoff::Backoff;
 pub(crate) use chunk_window::ChunkWindow;
 pub(crate) use thread_limit::ThreadLimit;
 pub(crate) use window::{DeliveryRate, SendWindow};
+pub(crate) use window_range::{ResponseTimes, WindowRange};

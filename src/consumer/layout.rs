@@ -5,21 +5,6 @@ use crate::types::{PartitionCount, PartitionId};
 /// Marks the key's token in a [`KeyPattern`].
 const KEY_TOKEN: &str = "{key}";
 
-/// Whether every subject that matches `inner` also matches `outer`.
-pub(crate) fn covers(outer: &str, inner: &str) -> bool {
-    let mut inner = inner.split('.');
-    for token in outer.split('.') {
-        match (token, inner.next()) {
-            (">", Some(_)) => return true,
-            (_, None | Some(">")) => return false,
-            (token, Some(other)) if token != "*" && token != other => return false,
-            _ => {}
-        }
-    }
-
-    inner.next().is_none()
-}
-
 /// The narrowest pattern that covers both.
 pub(super) fn common_pattern(one: &str, other: &str) -> String {
     let one = Vec::from_iter(one.split('.'));
@@ -192,6 +177,7 @@ impl SubjectLayout {
 mod tests {
     use super::*;
     use crate::types::RandomSource;
+    use crate::types::covers;
 
     #[test]
     fn the_partition_and_the_key_may_be_any_tokens() {
@@ -223,15 +209,6 @@ mod tests {
         ] {
             assert!(SubjectLayout::parse(destination).is_err(), "{destination}");
         }
-    }
-
-    #[test]
-    fn a_pattern_covers_only_subsets() {
-        for (outer, inner) in [("a.*", "a.b"), ("a.>", "a.*.>"), ("*.*", "a.*"), ("a.>", "a.*")] {
-            assert!(covers(outer, inner) && covers(inner, inner) && !covers(inner, outer), "{outer} {inner}");
-        }
-
-        assert!(!covers("a.>", "a") && !covers("a.*", "a.b.c"));
     }
 
     #[test]

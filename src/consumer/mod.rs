@@ -84,7 +84,7 @@ pub use handler::{Handler, StreamMessage};
 pub(crate) use jetstream::fitness::{Severity, StreamRole, flaws_of};
 pub(crate) use jetstream::stream::{StreamInfo, streams_storing};
 pub use key::MessageKey;
-pub(crate) use layout::{covers, is_literal_token, is_subject_pattern};
+pub(crate) use layout::{is_literal_token, is_subject_pattern};
 #[cfg(feature = "cli")]
 pub(crate) use operator::{LetterSelection, Redrive, StreamStatus, command_relay};
 pub(crate) use options::MESSAGE_TIMEOUT_MAX;

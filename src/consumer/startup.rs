@@ -11,7 +11,7 @@ use super::jetstream::fitness::{StreamRole, check_possible};
 use super::jetstream::names::DurableId;
 use super::jetstream::stream::StreamInfo;
 use super::key::MessageKey;
-use super::layout::{SubjectLayout, covers};
+use super::layout::SubjectLayout;
 use super::letters::check_dead_letter;
 use super::options::{StartPosition, StreamOptions};
 use super::prepared::shared::PreparedStream;
@@ -25,7 +25,7 @@ use super::tasks::{MessageSource, PartitionTasks};
 use crate::connect::StreamClient;
 use crate::coord::nats::overlap;
 use crate::node::{Ring, StartError};
-use crate::types::{Clock, PartitionCount, RingName};
+use crate::types::{Clock, PartitionCount, RingName, covers};
 
 const CHECK_RETRY_DELAY: Duration = Duration::from_millis(250);
 

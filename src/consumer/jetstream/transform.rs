@@ -1,7 +1,8 @@
 //! Applies and reverses a stream's subject transform. Does no I/O.
 
 use super::responses::TransformConfig;
-use crate::consumer::layout::{arguments, covers};
+use crate::consumer::layout::arguments;
+use crate::types::covers;
 
 pub(in crate::consumer) struct SubjectTransform<'a> {
     source: &'a str,

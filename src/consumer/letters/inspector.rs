@@ -16,9 +16,8 @@ use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::responses::{ConsumerInfo, Page};
 use crate::consumer::jetstream::stream::{StreamInfo, shell_word, stream_storing};
 use crate::consumer::jetstream::transform::SubjectTransform;
-use crate::consumer::layout::covers;
 use crate::service::BoxError;
-use crate::types::{Clock, Time};
+use crate::types::{Clock, Time, covers};
 
 /// A denied request takes its whole timeout, so it is not repeated for this long.
 const DENIAL_RETRY_DELAY: Duration = Duration::from_secs(600);

@@ -15,13 +15,12 @@ use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::stream::{StreamInfo, stream_storing};
 use crate::consumer::jetstream::transform::SubjectTransform;
 use crate::consumer::key::MessageKey;
-use crate::consumer::layout::covers;
 use crate::consumer::letters::format::{
     ID_HEADER, PARTS, REDRIVE_PREFIX, SEQUENCE_HEADER, SUBJECT_HEADER, id_prefix, is_own_header, own_headers,
     wire_bytes,
 };
 use crate::consumer::relay::bucket::ProgressBucket;
-use crate::types::RingName;
+use crate::types::{RingName, covers};
 
 /// Selects letters by the messages that they were. The default selects all.
 #[derive(Default)]

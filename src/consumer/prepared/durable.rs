@@ -20,10 +20,9 @@ use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::responses::{ConsumerConfig, ConsumerInfo, WithJson};
 use crate::consumer::jetstream::stream::StreamInfo;
-use crate::consumer::layout::covers;
 use crate::consumer::scheduler::Scheduler;
 use crate::service::BoxError;
-use crate::types::SharedSort;
+use crate::types::{SharedSort, covers};
 
 /// The key in a consumer's metadata.
 const CHECKPOINT_KEY: &str = "nats-ring.checkpoint";

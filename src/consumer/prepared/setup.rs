@@ -7,8 +7,8 @@ use crate::connect::{Connection, ServerVersion, StreamClient};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::responses::{Discard, Page};
 use crate::consumer::jetstream::stream::StreamInfo;
-use crate::consumer::layout::{KeyPattern, SubjectLayout, covers};
-use crate::types::PartitionCount;
+use crate::consumer::layout::{KeyPattern, SubjectLayout};
+use crate::types::{PartitionCount, covers};
 
 /// The settings that a mirror takes from its origin.
 const MIRRORED_SETTINGS: [&str; 6] =

@@ -8,8 +8,8 @@ use crate::consumer::jetstream::lookup::{LOOKUP_PREFIX, MessageLookup};
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::responses::TransformConfig;
 use crate::consumer::jetstream::stream::{StreamInfo, shell_word};
-use crate::consumer::layout::{KeyPattern, SubjectLayout, covers};
-use crate::types::{PartitionCount, RingName, server_partition};
+use crate::consumer::layout::{KeyPattern, SubjectLayout};
+use crate::types::{PartitionCount, RingName, covers, server_partition};
 
 /// From this version on, a server limits the consumers of a stream that has no limit of its own.
 const DEFAULT_LIMIT_SINCE: ServerVersion = (2, 15, 0);

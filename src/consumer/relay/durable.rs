@@ -11,8 +11,8 @@ use crate::consumer::jetstream::consumers::{ConsumerApi, purged_since_stop, set_
 use crate::consumer::jetstream::names::{DurableId, RELAY_LABEL};
 use crate::consumer::jetstream::responses::{ConsumerConfig, WithJson};
 use crate::consumer::jetstream::stream::StreamInfo;
-use crate::consumer::layout::{common_pattern, covers};
-use crate::types::RingName;
+use crate::consumer::layout::common_pattern;
+use crate::types::{RingName, covers};
 
 const SUMMARY_KEY: &str = "nats-ring.relay";
 

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::feed::Delivery;
 use crate::coord::store::Revision;
+use crate::types::covers;
 
 /// How long to wait for missing initial keys once newer writes arrive. They may be rewritten continually, or have been
 /// purged.
@@ -102,25 +103,12 @@ impl FeedListing {
     /// The revision up to which the listing is known to be complete for the filter that matches `key`. If `key` was
     /// written at or before it and is not listed, it was removed. `Revision::NONE` if nothing is proved.
     pub(super) fn complete_up_to(&self, key: &str) -> Revision {
-        let progress = self.consumers.iter().find(|progress| progress.complete && matches(&progress.filter, key));
+        let progress = self.consumers.iter().find(|progress| progress.complete && covers(&progress.filter, key));
         progress.map_or(Revision::NONE, |progress| progress.leader_revision.unwrap_or(progress.last_revision))
     }
 
     pub(super) fn into_deliveries(self) -> impl Iterator<Item = Delivery> {
         self.deliveries.into_values()
-    }
-}
-
-/// NATS subject matching, where `*` matches one token.
-pub(super) fn matches(filter: &str, key: &str) -> bool {
-    let mut filter_tokens = filter.split('.');
-    let mut key_tokens = key.split('.');
-    loop {
-        match (filter_tokens.next(), key_tokens.next()) {
-            (None, None) => return true,
-            (Some(pattern), Some(token)) if pattern == "*" || pattern == token => {}
-            _ => return false,
-        }
     }
 }
 
@@ -164,14 +152,5 @@ mod tests {
 
         listing.mark_complete(0);
         assert_eq!(listing.complete_up_to("own.2"), Revision(9));
-    }
-
-    #[test]
-    fn filters_match_like_nats_subjects() {
-        let cases = [("own.*", "own.1"), ("*", "meta"), ("lease.a", "lease.a")];
-        assert!(cases.iter().all(|(filter, key)| matches(filter, key)));
-
-        let cases = [("own.*", "own"), ("*", "own.1"), ("lease.a", "lease.b"), ("own.*", "own.1.2")];
-        assert!(!cases.iter().any(|(filter, key)| matches(filter, key)));
     }
 }

@@ -7,8 +7,9 @@
 use std::collections::HashMap;
 
 use super::feed::{CLAIMS_FILTER, Delivery};
-use super::listing::{FeedListing, matches};
+use super::listing::FeedListing;
 use crate::coord::store::Revision;
+use crate::types::covers;
 
 /// The number of claims that are read again. One of them must be unchanged, even in a ring that moves partitions.
 const TAIL_CLAIMS: usize = 128;
@@ -42,7 +43,7 @@ impl Tail {
 
     /// Whether the new feed leaves out this write.
     pub(super) fn skips(&self, write: &Delivery) -> bool {
-        write.entry.revision < self.start && matches(CLAIMS_FILTER, &write.entry.key)
+        write.entry.revision < self.start && covers(CLAIMS_FILTER, &write.entry.key)
     }
 
     /// Whether the listing continues the history in `seen`, so that the skipped claims still hold. `stored_claims` is
@@ -72,7 +73,7 @@ impl Tail {
 }
 
 fn claims(seen: &HashMap<String, Delivery>) -> impl Iterator<Item = &Delivery> {
-    seen.values().filter(|write| matches(CLAIMS_FILTER, &write.entry.key))
+    seen.values().filter(|write| covers(CLAIMS_FILTER, &write.entry.key))
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Decides which messages a turn may publish. A message that is committed cannot be taken back, so everything that
 //! would keep it from being stored is checked beforehand.
 
-use crate::consumer::{covers, is_literal_token};
+use crate::consumer::is_literal_token;
 use crate::service::Grant;
 use crate::state::data::rows::{MessageId, OutgoingMessage};
-use crate::types::RingName;
+use crate::types::{RingName, covers};
 
 const MESSAGE_ID_MAX_BYTES: usize = 256;
 const SUBJECT_MAX_BYTES: usize = 1024;

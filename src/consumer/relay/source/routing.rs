@@ -5,11 +5,11 @@ use bytes::Bytes;
 use crate::consumer::checkpoint::lane_of;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::key::MessageKey;
-use crate::consumer::layout::{covers, without_token};
+use crate::consumer::layout::without_token;
 use crate::consumer::relay::queue::ReadMessage;
 use crate::consumer::relay::shared::RelayContext;
 use crate::consumer::relay::wire::encode_message;
-use crate::types::BinaryError;
+use crate::types::{BinaryError, covers};
 
 /// A message without its key gets the empty key, which its owner dead-letters or reports.
 pub(super) fn route(relay: &RelayContext, mut message: StreamMessage) -> Result<ReadMessage, BinaryError> {

@@ -1,5 +1,7 @@
 //! Validation and wildcard matching of NATS subjects.
 
+use crate::types::covers;
+
 /// Whether messages can be published to `subject`: no empty token, whitespace or wildcard. A single pass, because it
 /// runs for every message.
 pub(super) fn is_publishable(subject: &str) -> bool {
@@ -56,17 +58,7 @@ pub(super) fn matches(pattern: &str, subject: &str) -> bool {
         return false;
     }
 
-    let mut subject = subject.split('.');
-    for token in pattern.split('.') {
-        match (token, subject.next()) {
-            (">", Some(_)) => return true,
-            ("*", Some(_)) => {}
-            (token, Some(subject_token)) if token == subject_token => {}
-            _ => return false,
-        }
-    }
-
-    subject.next().is_none()
+    covers(pattern, subject)
 }
 
 #[cfg(test)]

@@ -222,7 +222,7 @@ impl RowWriter {
     /// Converts an entry to a row, or returns the reason why it cannot be stored.
     fn to_row(&self, Written { key, entry, .. }: &Written) -> Result<RowChange, String> {
         let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
-        let key = key.strip_prefix(self.rows.prefix()).unwrap_or(key).to_owned();
+        let key = key.trim_prefix(self.rows.prefix()).to_owned();
         let text =
             |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "the value is not valid UTF-8".to_owned());
 

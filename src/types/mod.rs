@@ -25,6 +25,7 @@ mod request_totals;
 mod restart;
 mod service_facts;
 mod striped;
+mod subject;
 mod text;
 mod throttle;
 mod time;
@@ -38,7 +39,7 @@ pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
 pub use error_code::{ErrorCode, Executed};
 pub(crate) use error_code::{NOT_EXECUTED, OUTCOME_UNKNOWN, http_status_of};
-pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, SendWindow, ThreadLimit};
+pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, ResponseTimes, SendWindow, ThreadLimit, WindowRange};
 pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
 pub(crate) use host_clocks::HostClocks;
@@ -66,6 +67,7 @@ pub(crate) use restart::run_catching_panic;
 pub use service_facts::ServiceFacts;
 pub(crate) use service_facts::{StateFacts, StoreFacts};
 pub(crate) use striped::Striped;
+pub(crate) use subject::covers;
 #[cfg(feature = "cli")]
 pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;
 #[cfg(feature = "http")]

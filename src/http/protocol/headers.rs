@@ -1,6 +1,7 @@
 //! Converts between HTTP headers (RFC 9110, RFC 9111) and cache types: entity tags, preconditions, TTLs and content
 //! types.
 
+use core::fmt::NumBuffer;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -103,7 +104,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiE
     let Some((name, line)) = single_line(headers, [IDEMPOTENCY_KEY, NATS_REQUEST_ID])? else { return Ok(None) };
 
     let text = line.as_bytes().trim_ascii();
-    let request_id = text.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(text);
+    let request_id = text.strip_circumfix(b"\"", b"\"").unwrap_or(text);
 
     // The validity of an ID does not depend on the operation or payload.
     RequestId::named(request_id, "", b"").map_err(|error| ApiError::bad_request(format!("header {name}: {error}")))?;
@@ -260,7 +261,7 @@ fn directive_durations(headers: &HeaderMap, names: [&str; 2]) -> Result<[Option<
             let Some(index) = names.iter().position(|known| name.eq_ignore_ascii_case(known)) else { continue };
 
             let argument = argument.trim();
-            let digits = argument.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(argument);
+            let digits = argument.strip_circumfix('"', '"').unwrap_or(argument);
             let is_integer = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
 
             // Treat overflow as a value above the limit.
@@ -344,10 +345,10 @@ pub(in crate::http) fn etag(version: Version) -> HeaderValue {
     // Two numbers of up to 20 digits, a dot and two quotes.
     let mut text = [b'"'; 43];
     let mut len = 1;
-    let mut digits = itoa::Buffer::new();
+    let mut digits = NumBuffer::new();
 
     for (number, end) in [(version.epoch.get(), b'.'), (version.sequence, b'"')] {
-        let digits = digits.format(number).as_bytes();
+        let digits = number.format_into(&mut digits).as_bytes();
         text[len..len + digits.len()].copy_from_slice(digits);
         text[len + digits.len()] = end;
         len += digits.len() + 1;
@@ -369,7 +370,7 @@ fn seconds_value(seconds: u64) -> HeaderValue {
         10..100 => 2,
         100..1000 => 3,
         1000..10_000 => 4,
-        _ => return ascii_value(itoa::Buffer::new().format(seconds).as_bytes()),
+        _ => return ascii_value(seconds.format_into(&mut NumBuffer::new()).as_bytes()),
     };
 
     let end = 4 * (seconds as usize + 1);

@@ -21,7 +21,7 @@ use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas,
 use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::{NetworkStatus, Router};
 use crate::service::Gate;
-use crate::types::{Incarnation, NodeId, Time};
+use crate::types::{Backoff, Incarnation, NodeId, Time};
 
 /// Backoff range for retrying an unusable store.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -244,7 +244,7 @@ impl NodeRunner {
         agreed: &AgreedMeta,
         ring_file: Option<RingFile>,
     ) -> Result<Option<CarriedState>, NodeError> {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let leases = loop {
             match self.persistence.leases().await {
                 Ok(leases) => break leases,
@@ -255,8 +255,7 @@ impl NodeRunner {
                 return Ok(None);
             }
 
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay()).await;
         };
 
         let is_voided = |ring_file: &RingFile| {
@@ -319,7 +318,7 @@ impl NodeRunner {
             longest_lease: self.view.borrow().longest_lease(),
         };
 
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             let agreed = match self.parts.store.ensure().await {
                 Ok(()) => meta::agree(&self.parts, Some(&known)).await,
@@ -337,8 +336,7 @@ impl NodeRunner {
                 return Ok(None);
             }
 
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

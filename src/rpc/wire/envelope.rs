@@ -49,13 +49,13 @@ pub struct CallHead {
     pub key: Vec<u8>,
     /// W3C `traceparent`, if the caller gave one.
     pub trace: Option<String>,
-    /// The request ID, if the request may be retried. Omitted when `None`, as in heads from older versions. It is
+    /// The request ID, if the request may be retried. Omitted when `None`. It is
     /// always written if a send time follows.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "or_missing")]
     pub once: Option<DedupHead>,
 }
 
-/// A [`CallHead`] and the field that follows it since release 0.4.
+/// A [`CallHead`] and the field that follows it.
 #[derive(Deserialize)]
 pub(crate) struct TimedCallHead {
     pub(crate) head: CallHead,
@@ -111,7 +111,7 @@ impl DedupHead {
     }
 }
 
-/// Deserialises a trailing field that heads from older versions lack.
+/// Deserialises a trailing field that a head may lack.
 fn or_missing<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     // postcard reports the end of input as an error that serde cannot distinguish from others.
     Ok(Option::deserialize(deserializer).unwrap_or_default())

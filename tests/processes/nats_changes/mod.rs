@@ -103,7 +103,7 @@ async fn wait_replicated(nodes: &[&NodeProcess], replicas: usize) {
             let ring = Http::new().get(&url).await?.json();
             let partitions = ring["partitions"].as_array().unwrap();
             let owned = partitions.iter().filter(|partition| partition["owner"] == *node.name).count();
-            let is_replicated = |partition: &Value| partition["replicas"].as_array().unwrap().len() == replicas;
+            let is_replicated = |partition: &Value| partition["in_sync"].as_array().unwrap().len() == replicas;
             let is_done = owned == PARTITIONS / nodes.len() && partitions.iter().all(is_replicated);
 
             if is_done { Ok(()) } else { Err(ring.to_string()) }

@@ -189,6 +189,9 @@ class Recording:
         node = self.start_node("node-1", f"{arguments} {self.data_dir_flags('node-1', '1h')}")
         node.wait_in_sync(1)
 
+        # A crash before that would leave unused files.
+        wait_for("the node has used its files", lambda: not any(self.folder.glob("node-1/*.loaded")))
+
         texts = write(node, "log")
         wait_for("the log is written", lambda: all(self.files_contain("node-1/*.log", text) for text in texts))
 
@@ -222,7 +225,7 @@ class Recording:
         (self.folder / "recorded.json").write_text(json.dumps(facts, indent=2) + "\n")
 
         def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
-            return member.replace(uid=0, gid=0, uname="", gname="", mtime=int(member.mtime))
+            return member.replace(uid=0, gid=0, uname="", gname="", mtime=int(member.mtime), deep=False)
 
         with tarfile.open(archive, "w:gz") as tar:
             for path in sorted(self.folder.iterdir()):

@@ -121,7 +121,7 @@ def crashed(recording: Recording) -> None:
     # The first turn or attempt of each piece of pending work.
     ids: dict[str, str] = recording.facts.setdefault("ids", {})
     for request in worker.requests:
-        if request.path not in ("/call/respond", "/message"):
+        if request.path not in ("/call/respond", "/message", "/job/finish"):
             ids.setdefault(f"{request.path} {request.body['key']}", request.body["id"])
 
 

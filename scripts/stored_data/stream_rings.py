@@ -56,4 +56,4 @@ def prepared(recording: Recording) -> None:
 
 def relay(recording: Recording) -> None:
     recording.add_stream("ORDERS")
-    consume(recording, "--message-key token:2", can_skip=True)
+    consume(recording, "--message-key token:2", can_skip=recording.release >= (0, 5))

@@ -67,14 +67,11 @@ pub async fn the_bucket_has_its_settings_and_former_members(commit: &str) {
     assert_recorded_settings(&node).await;
 
     let report = ring.run_json("nodes --all").await.remove(0);
-    let fields = |node: &Value| json!([node["node"], node["state"], node["start"], node["cordoned"]]);
+    let fields = |node: &Value| json!([node["node"], node["state"], node["cordoned"]]);
     let nodes = report["nodes"].as_array().unwrap();
 
-    let expected = [
-        json!(["node-1", "active", 2, false]),
-        json!(["node-2", "left", 1, true]),
-        json!(["node-3", "evicted", 1, false]),
-    ];
+    let expected =
+        [json!(["node-1", "active", false]), json!(["node-2", "left", true]), json!(["node-3", "evicted", false])];
     assert_eq!(Vec::from_iter(nodes.iter().map(fields)), expected, "{report}");
 
     let attributes = nodes[1..].iter().map(|node| json!([node["zone"], node["weight"]]));

@@ -71,11 +71,8 @@ impl StoredRing {
 
     /// Whether the release is 0.`minor` or later.
     pub fn is_since(&self, minor: u64) -> bool {
-        self.release() >= (0, minor)
-    }
-
-    pub fn release(&self) -> (u64, u64) {
-        serde_json::from_value(self.recorded["release"].clone()).unwrap()
+        let release: [u64; 2] = serde_json::from_value(self.recorded["release"].clone()).unwrap();
+        release >= [0, minor]
     }
 
     pub fn path(&self, name: impl AsRef<Path>) -> PathBuf {

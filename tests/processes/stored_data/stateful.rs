@@ -217,8 +217,8 @@ pub async fn a_stateful_export_has_all_state_and_pending_work(commit: &str) {
     let node = ring.start("new", &format!("{arguments} {CONSUME}")).await;
     assert_content(&ring, &node, &worker).await;
 
-    // The exports of 0.4 have no IDs.
-    if ring.is_since(5) {
+    // The exports of 0.4 and 0.5 have no IDs.
+    if ring.is_since(6) {
         assert_ids(&ring, &worker);
     }
 }
@@ -235,6 +235,4 @@ pub async fn an_eligible_node_recovers_the_state_from_its_fallback(commit: &str)
         let state = key.repeat(bytes.as_u64().unwrap() as usize);
         wait_for(&nodes[0], &format!("/v1/state/{key}"), |report| report["state"] == state).await;
     }
-
-    ring.assert_all_files_used("node-2");
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::fixture::{LIMIT, StoredRing, get};
+use super::fixture::{LIMIT, StoredRing, get, wait_for};
 use super::worker::Worker;
 
 pub async fn a_prepared_stream_resumes_with_exactly_its_unfinished_messages(commit: &str) {
     resume(StoredRing::open(commit, "prepared-stream"), "").await;
 }
 
-/// The recorded ring has also skipped a message, which must not run.
+/// Since 0.5, the recorded ring has also skipped a message, which must not run.
 pub async fn a_relay_resumes_with_exactly_its_unfinished_messages(commit: &str) {
     resume(StoredRing::open(commit, "relay"), "--message-key token:2").await;
 }
@@ -22,6 +22,8 @@ async fn resume(ring: StoredRing, flags: &str) {
     let node = ring.start("node-1", &format!("sidecar {} --partitions 2 {stream} {flags}", worker.flags)).await;
     worker.wait_for_requests(4).await;
 
+    // The command takes the subject from the node's health report.
+    wait_for(&node, "/alerts", |health| health.to_string().contains("letters.orders")).await;
     ring.run("stream redrive").await;
     worker.wait_for_requests(5).await;
 

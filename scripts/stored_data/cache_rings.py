@@ -163,5 +163,5 @@ def database(recording: Recording) -> None:
         recording.write_snapshots_and_log(f"{RING_FLAGS} --config store.toml", write).kill()
         connection.execute("rollback")
 
-        # The tests must see this row unchanged: a node that ignored the progress table would write it again.
+        # This shows whether a later node repeats a write that the table already has.
         connection.execute("update note set body = 'changed by another program' where id = 1")

@@ -45,6 +45,9 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),
     ("consumer", &["types", "connect", "coord", "service", "rpc", "node", "health", "testing"]),
     ("state", &["types", "connect", "service", "rpc", "node", "health", "consumer", "testing"]),
+    ("sql", &["types", "host", "service", "cache"]),
+    ("admin", &["types", "connect", "coord", "ring::plan", "rpc"]),
+    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "state"]),
     (
         "sidecar",
         &[
@@ -52,9 +55,6 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "http",
         ],
     ),
-    ("sql", &["types", "host", "service", "cache"]),
-    ("admin", &["types", "connect", "coord", "ring::plan", "rpc"]),
-    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "state"]),
     (
         "cli",
         &[

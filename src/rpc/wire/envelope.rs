@@ -430,7 +430,7 @@ mod tests {
         assert_eq!(without_id.once, None);
     }
 
-    /// The head of an error as release 0.8 writes and reads it: the index of `ReplyHead::Service`, a code and a message.
+    /// The head of an error in release 0.8: the index of `ReplyHead::Service`, a code and a message.
     type ErrorHeadOf08 = (u8, String, String);
 
     fn opened_error(message: &Bytes) -> ServiceError {

@@ -107,7 +107,7 @@ test-install: install ### install the crate from its package and from a git URL,
 
 features: ### lint the library with each of its cargo features alone
 	for feature in http sqlite postgres nkeys opentelemetry testing cli otlp-exporter; do \
-		$(CARGO) clippy --locked --lib --no-default-features --features $$feature -- -D warnings || exit 1; done
+		$(CARGO) clippy --locked --lib --no-default-features --features internals,$$feature -- -D warnings || exit 1; done
 
 checks: ## tier 2: linters, the simulation, the remaining tests, and the upgrade from the previous release
 	@MAKE='$(MAKE)' scripts/verify.sh checks
@@ -281,7 +281,7 @@ lint: ### lint and type-check the Python, JavaScript, TypeScript and Go code
 	@scripts/lint/run.sh
 
 docs:
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --no-deps --all-features
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --no-deps --features testing
 
 .PHONY: api api-record
 api: ### compare the public API with tests/public-api.txt
@@ -293,6 +293,7 @@ api-record: ### add new public items to tests/public-api.txt; FORCE=1 also drops
 # The library alone, as embedders build it.
 light:
 	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings
+	$(CARGO) clippy --locked --lib --no-default-features --features internals -- -D warnings
 
 deny:
 	@$(CARGO) deny --version >/dev/null 2>&1 || \

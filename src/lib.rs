@@ -118,7 +118,7 @@
 //! # Modules
 //! - [`service`]: the trait that a service implements, and the grant that permits it to act.
 //! - [`node`]: [`NodeBuilder`], the [`Ring`] handle and its [`Status`].
-//! - [`ring`]: a node's [`Event`]s and its [`Timing`]. The ownership protocol, a pure state machine, is also here.
+//! - [`ring`]: a node's [`Event`]s and its [`Timing`].
 //! - [`client`]: [`RingClient`], which routes requests without joining the ring.
 //! - [`connect`]: NATS connections. [`Connections`] is the pair that a process shares.
 //! - [`rpc`]: the [`Caller`] trait, the results of calls, and tracing.
@@ -128,34 +128,37 @@
 //! - [`sql`]: SQLite and PostgreSQL as databases behind the cache.
 //! - [`http`] and [`metrics`]: the cache's HTTP API, and its Prometheus metrics.
 //! - [`admin`]: inspects and controls a ring without joining it.
+//! - [`coord`]: ends the lease of a node whose process has died.
 //! - [`health`] and [`journal`]: load and alerts, and the ring's event history.
 //! - [`types`]: identifiers, time and the key hash.
 //! - `testing` (with the feature of that name): in-memory rings on a simulated clock.
+
+// Some items are public, or exist, only for the tests. The linters run with `internals`.
+#![cfg_attr(not(feature = "internals"), allow(dead_code, unreachable_pub, unused_imports))]
 
 pub mod admin;
 pub mod cache;
 mod cache_node;
 #[cfg(feature = "cli")]
-#[doc(hidden)]
 pub mod cli;
 pub mod client;
 #[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod config;
+mod config;
 pub mod connect;
 pub mod consumer;
-#[doc(hidden)]
 pub mod coord;
 pub mod health;
 mod host;
 #[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod internals;
 pub mod journal;
 #[cfg(feature = "http")]
 pub mod metrics;
 pub mod node;
-#[doc(hidden)]
-pub mod replica;
+mod replica;
 pub mod ring;
 pub mod rpc;
 pub mod service;

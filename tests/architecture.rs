@@ -18,7 +18,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use imports::{ImportGraph, module_path};
-use nats_ring::types::guard::Guard;
+use nats_ring::internals::types::guard::Guard;
 use source::{Source, SourcePath, blank_comments_and_literals};
 
 /// The allowed dependencies of each top-level module: other top-level modules, or paths within them.
@@ -256,7 +256,8 @@ fn scattered_types(graph: &ImportGraph) -> Vec<String> {
     scattered.map(|((home, name), files)| format!("{name} of {} has methods in {files:?}", home.display())).collect()
 }
 
-/// The source files of the library and binary. `#[cfg(test)]` modules are excluded because tests may cross layers.
+/// The source files of the library and binary. `#[cfg(test)]` modules and `internals` are excluded, because tests may
+/// cross layers.
 fn product_files() -> Vec<(PathBuf, String)> {
     let files: Vec<_> =
         rust_files("src").into_iter().map(|f| (f.clone(), fs::read_to_string(root().join(f)).unwrap())).collect();
@@ -268,6 +269,8 @@ fn product_files() -> Vec<(PathBuf, String)> {
             tests.push(module);
         }
     }
+
+    tests.push(vec!["internals".to_owned()]);
 
     files.into_iter().filter(|(file, _)| !tests.iter().any(|test| module_path(file).starts_with(test))).collect()
 }
@@ -307,6 +310,15 @@ fn no_item_is_deprecated() {
         product_files().into_iter().filter(|(_, text)| blank_comments_and_literals(text).contains("#[deprecated"));
 
     assert_none(&deprecating.map(|(file, _)| file.display().to_string()).collect::<Vec<_>>());
+}
+
+#[test]
+fn only_the_module_for_tests_is_hidden_from_the_documentation() {
+    let count = |text: &str| blank_comments_and_literals(text).matches("doc(hidden)").count();
+    let hiding =
+        Vec::from_iter(product_files().into_iter().map(|(file, text)| (file, count(&text))).filter(|(_, n)| *n > 0));
+
+    assert_eq!(hiding, [(PathBuf::from("src/lib.rs"), 1)]);
 }
 
 /// The import graph does not follow `*`, so a glob import would hide dependencies from the tests above.
@@ -579,5 +591,5 @@ fn production_builds_cannot_disable_guards() {
     }
 
     let own = r#"nats-ring = { path = ".", default-features = false, features = ["testing", "guard-switches"] }"#;
-    assert_eq!(named, [("[features]", "guard-switches = []"), ("[dev-dependencies]", own)]);
+    assert_eq!(named, [("[features]", r#"guard-switches = ["internals"]"#), ("[dev-dependencies]", own)]);
 }

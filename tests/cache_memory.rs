@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::executor::block_on;
-use nats_ring::cache::{CacheConfig, CacheService, MAX_VALUE_BYTES};
-use nats_ring::service::{Form, Gate, Grant, Request, Service, Validity};
+use nats_ring::cache::{CacheConfig, CacheService};
+use nats_ring::internals::cache::MAX_VALUE_BYTES;
+use nats_ring::internals::service::{Gate, Validity};
+use nats_ring::service::{Form, Grant, Request, Service};
 use nats_ring::types::{BootClock, Clock, Epoch, FencingToken, Generation, Incarnation, NodeName, PartitionId};
 use tikv_jemalloc_ctl::{Access, AsName};
 use tikv_jemallocator::Jemalloc;

@@ -18,7 +18,7 @@ use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::client::RingClient;
 use nats_ring::connect::Connection;
-use nats_ring::coord::{Claim, Key, PlanRecord, Record};
+use nats_ring::internals::coord::{Claim, Key, PlanRecord, Record};
 use nats_ring::types::{Consistency, KeyHash, NodeName, PartitionCount, PartitionId, RingName};
 use tokio::task::JoinHandle;
 

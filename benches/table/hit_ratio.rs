@@ -11,10 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::executor::block_on;
 use nats_ring::cache::{CacheConfig, CacheService};
-use nats_ring::service::{Form, Gate, Grant, Request, Service, Validity};
+use nats_ring::internals::service::{Gate, Validity};
+use nats_ring::internals::types::ManualClock;
+use nats_ring::service::{Form, Grant, Request, Service};
 use nats_ring::types::{
-    Epoch, FencingToken, Generation, Incarnation, KeyHash, ManualClock, NodeName, PartitionCount, Process,
-    RandomSource, Time,
+    Epoch, FencingToken, Generation, Incarnation, KeyHash, NodeName, PartitionCount, Process, RandomSource, Time,
 };
 use rand::SeedableRng;
 use rand::rngs::SmallRng;

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Compares the library's public API with its record, or rewrites the record. Hidden items count, because they are
-# released too.
+# Compares the library's public API with its record, or rewrites the record.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -11,11 +10,11 @@ cargo=${CARGO:-cargo}
 target=${CARGO_TARGET_DIR:-${CARGO_BUILD_TARGET_DIR:-target}}
 current=$target/api/current.txt
 # The features of `make docs`, so that both use one build of the dependencies.
-read -ra features <<<"${API_FEATURES:---all-features}"
+read -ra features <<<"${API_FEATURES:---features testing}"
 
 list_api() {
     RUSTDOC=$PWD/scripts/api/rustdoc.sh "$cargo" rustdoc --locked --lib "${features[@]}" -- \
-        -Z unstable-options --output-format json --document-hidden-items --cap-lints allow
+        -Z unstable-options --output-format json --cap-lints allow
 
     mkdir -p "$target/api"
     "$cargo" run --quiet --locked --manifest-path scripts/api/Cargo.toml --target-dir "$target/api" --example list -- \

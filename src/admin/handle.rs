@@ -86,8 +86,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`AdminError::NoRing`] if no node has ever started in this store.
-    #[doc(hidden)]
-    pub async fn over(ring: RingName, store: Arc<dyn Store>, bus: Arc<dyn Bus>) -> Result<Self, AdminError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn over(ring: RingName, store: Arc<dyn Store>, bus: Arc<dyn Bus>) -> Result<Self, AdminError> {
         let bucket = RingBucket { ring, store, timeout: DEFAULT_TIMEOUT, connection: None };
         bucket.read().await?;
         Ok(Self { bucket, bus, _monitor: None })
@@ -110,8 +110,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`AdminError`] if the ring's metadata cannot be read.
-    #[doc(hidden)]
-    pub async fn exclusive_kind(&self) -> Result<Option<String>, AdminError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn exclusive_kind(&self) -> Result<Option<String>, AdminError> {
         self.bucket.read_exclusive_kind().await
     }
 
@@ -386,8 +386,7 @@ impl Admin {
 
     /// Finds a JetStream stream that captures these operations' subjects and replies in place of the nodes. Returns
     /// `None` if there is none or the lookup fails, for example for lack of permission.
-    #[doc(hidden)]
-    pub async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
+    pub(crate) async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
         let found = self.bucket.store.answering_stream(&subject::all(self.ring(), operations)).await;
         found.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot check for streams that capture the ring's subjects");
@@ -397,8 +396,7 @@ impl Admin {
 
     /// Queries the status of every live node in `overview`. Nodes that do not respond within a second are listed as
     /// silent.
-    #[doc(hidden)]
-    pub async fn query_nodes(&self, overview: &Overview) -> NodeReports {
+    pub(crate) async fn query_nodes(&self, overview: &Overview) -> NodeReports {
         node_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
     }
 

@@ -31,7 +31,7 @@ mod types;
 
 pub use error::AdminError;
 pub use handle::Admin;
-pub use node_reports::{NodeReports, SuspendedNode};
+pub(crate) use node_reports::{NodeReports, SuspendedNode};
 #[cfg(feature = "cli")]
 pub(crate) use projection::NodeProjection;
 pub use types::{

@@ -29,9 +29,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_QUERIES: usize = 64;
 
 /// A node whose lease has expired but that has not been evicted.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct SuspendedNode {
+pub(crate) struct SuspendedNode {
     /// Node name.
     pub node: NodeName,
     /// Its behaviour while suspended.
@@ -40,9 +39,8 @@ pub struct SuspendedNode {
 }
 
 /// The combined status reports of the live nodes.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct NodeReports {
+pub(crate) struct NodeReports {
     /// Replica syncs in flight.
     pub copies_under_way: CatchUpProgress,
     /// Suspended nodes.

@@ -32,7 +32,7 @@ mod storage;
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
 
-pub use backing::backing_store::{BackingStore, Loader, MAX_LOADED_AT_ONCE};
+pub use backing::backing_store::{BackingStore, Loader};
 pub use backing::source::LoadStats;
 pub use backing::writer::{WriteError, WriteFence, Writer, Written};
 pub use client::cache_client::CacheClient;
@@ -43,22 +43,20 @@ pub use client::lock::{LockError, LockGuard, LockOptions};
 pub use client::replicated_map::ReplicatedMap;
 pub use client::selection::{HotKey, KeysPage, Selection};
 pub use client::watch::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
-pub use model::condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
-pub use model::content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
-pub use model::limits::{
-    Limits, MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds,
-};
+pub(crate) use model::condition::PRECONDITION_FAILED;
+pub use model::condition::{Condition, Matching};
+pub use model::content_type::ContentType;
+pub use model::limits::Limits;
+pub(crate) use model::limits::{MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key};
 pub use model::replies::{
     AddReply, CacheEntry, ChangeReply, DeleteReply, EntryInfo, GetOrSetReply, GetReply, IncrementReply, InspectReply,
     NewEntry, SetReply,
 };
-pub use model::tags::{MAX_TAG_BYTES, MAX_TAGS};
+pub(crate) use model::tags::MAX_TAG_BYTES;
 pub use service::cache_service::{CacheConfig, CacheService, OPERATIONS};
 pub use service::repair::RepairStats;
-pub use storage::snapshot::SnapshotError;
 pub use storage::stats::{CacheStats, EntryTotals};
 
-pub use crate::service::NOT_ENOUGH_REPLICAS;
 pub use crate::types::{Version, VersionError};
 
 // For the HTTP front end and the command line.
@@ -84,3 +82,9 @@ pub(crate) use self::{
     protocol::evictions::EvictionSummary,
     protocol::{command, fields, json, misnamed_fields, misspellings, plain, table},
 };
+
+/// Exported as `internals::cache`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::model::limits::MAX_VALUE_BYTES;
+}

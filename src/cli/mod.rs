@@ -43,7 +43,7 @@ use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 
 use crate::types::nearest_name;
 
-pub use common::exit::{CliError, Code};
+pub(crate) use common::exit::{CliError, Code};
 pub use serve::configure_allocator;
 
 use args::{Cli, CliCommand};

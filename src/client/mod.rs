@@ -9,5 +9,10 @@ mod ring_client;
 mod routing;
 
 pub use error::ClientError;
-pub use parts::ClientParts;
 pub use ring_client::RingClient;
+
+/// Exported as `internals::client`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::parts::ClientParts;
+}

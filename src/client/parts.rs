@@ -9,7 +9,6 @@ use crate::types::{Clock, RandomSource, RingName};
 
 /// A client's dependencies, injected so that tests can use in-memory fakes.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct ClientParts {
     /// Name of the ring.
     pub ring: RingName,

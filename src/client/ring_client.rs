@@ -96,8 +96,8 @@ impl RingClient {
     ///
     /// # Errors
     /// As [`RingClient::connect`].
-    #[doc(hidden)]
-    pub async fn start(parts: ClientParts) -> Result<Self, ClientError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn start(parts: ClientParts) -> Result<Self, ClientError> {
         Self::start_on(parts, None).await
     }
 

@@ -26,15 +26,24 @@ mod store;
 mod table;
 
 pub(crate) use command::resolve_for_command;
-pub use error::ConfigError;
+pub(crate) use error::ConfigError;
 pub(crate) use http_login::HttpLogin;
 pub(crate) use layers::SettingOrigin;
-pub use layers::{ResolvedSettings, SettingSources};
-pub use nats::{NatsConfig, NatsLogin, NatsTls};
+pub(crate) use layers::{ResolvedSettings, SettingSources};
+pub(crate) use nats::{NatsConfig, NatsLogin};
 pub(crate) use nats_context::with_context;
 pub(crate) use nats_settings::NatsSettings;
-pub use node::{Config, LogFormat};
+pub(crate) use node::{Config, LogFormat};
 pub(crate) use setting::{Setting, SettingGroup, SettingScope, VARIABLE_PREFIX, ValueKind, variable_name};
 pub(crate) use store::{Lookup, StoreConfig, StoreMode, StoreSettings};
-pub use table::DEFAULT_NATS;
+pub(crate) use table::DEFAULT_NATS;
 pub(crate) use table::{SETTINGS, find_setting};
+
+/// Exported as `internals::config`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::error::ConfigError;
+    pub use super::layers::SettingSources;
+    pub use super::nats::NatsLogin;
+    pub use super::node::{Config, LogFormat};
+}

@@ -6,7 +6,7 @@ use super::setting::SettingScope::{AnyNode, CacheNode, Everywhere, ReplicatingNo
 use super::setting::ValueKind::{Boolean, List, Number};
 
 /// Default NATS server URL.
-pub const DEFAULT_NATS: &str = "nats://localhost:4222";
+pub(crate) const DEFAULT_NATS: &str = "nats://localhost:4222";
 
 /// The setting with this name or alternative name.
 pub(crate) fn find_setting(name: &str) -> Option<&'static Setting> {

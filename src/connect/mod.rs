@@ -45,9 +45,10 @@ pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription, ba
 pub(crate) use options::ServerVersion;
 #[cfg(feature = "cli")]
 pub(crate) use options::check_version;
-pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
+pub use options::{ConnectError, ConnectOptions, Credentials, Tls};
 pub(crate) use options::{key_loss_warning, parse_version};
-pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
+pub(crate) use pair::SUBSCRIPTION_CAPACITY;
+pub use pair::{Connections, Nats};
 pub(crate) use raw::protocol::RawMessage;
 pub(crate) use raw::text::{decode_text, read_headers};
 pub(crate) use raw::{Probe, ScoutReport, ScoutTask};

@@ -10,7 +10,7 @@ use super::listener::Listener;
 use super::options::{ConnectError, ConnectOptions};
 
 /// Maximum number of unread messages buffered per subscription of the data connection.
-pub const SUBSCRIPTION_CAPACITY: usize = 65_536;
+pub(crate) const SUBSCRIPTION_CAPACITY: usize = 65_536;
 
 /// Number of unanswered heartbeats after which another server is tried. Heartbeats are a sixth of a lease apart. If
 /// the lease is not known, `reconnect_delay_max`, which should be at most that long, is used as their interval.

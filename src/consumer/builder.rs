@@ -122,7 +122,6 @@ impl Consumer {
 
     /// Starts the node in the crate's simulation, whose bus has a model of JetStream.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
     pub async fn start_in(self, ring: &crate::testing::TestRing, name: &str) -> Result<Ring, ConsumerError> {
         let mut node = ring.prepare_node(name.into(), Arc::clone(&self.service)).await;
         let access = super::in_memory::access_of(ring, &node);

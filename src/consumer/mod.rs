@@ -67,9 +67,6 @@ mod service;
 mod startup;
 mod tasks;
 
-#[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
-#[doc(hidden)]
-pub use batch::simulated::SimulatedBatcher;
 #[cfg(feature = "cli")]
 pub(crate) use batch::{
     batcher::{BatchItem, BatchOutcome, Batcher, batch_failure},
@@ -89,7 +86,7 @@ pub(crate) use layout::{is_literal_token, is_subject_pattern};
 pub(crate) use operator::{LetterSelection, Redrive, StreamStatus, command_relay};
 pub(crate) use options::MESSAGE_TIMEOUT_MAX;
 pub use options::{StartPosition, StreamOptions};
-pub use prepared::setup::{StreamPlan, StreamSetup};
+pub(crate) use prepared::setup::StreamSetup;
 pub(crate) use relay::origin::StreamOrigin;
 pub(crate) use relay::position::StreamPosition;
 pub(crate) use relay::position_store::{AlreadyFailed, HeldUp, PositionStore};
@@ -98,3 +95,10 @@ pub(crate) use relay::wire::RelayCommand;
 pub(crate) use scheduler::LaneBacklog;
 pub(crate) use startup::OpenedStream;
 pub(crate) use tasks::PartitionTasks;
+
+/// Exported as `internals::consumer`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    #[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
+    pub use super::batch::simulated::SimulatedBatcher;
+}

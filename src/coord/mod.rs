@@ -8,7 +8,7 @@
 //! stored under each key. Start at `store`.
 
 mod drains;
-pub mod mem;
+pub(crate) mod mem;
 mod member_facts;
 mod meta;
 pub mod nats;
@@ -20,22 +20,45 @@ mod store;
 mod stored_facts;
 
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
-pub use member_facts::MemberFacts;
+pub(crate) use member_facts::MemberFacts;
 pub(crate) use member_facts::{MemberMemory, OLDEST_PEER_RELEASE};
-pub use meta::Meta;
-pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
+pub(crate) use meta::Meta;
+pub(crate) use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
 pub(crate) use record_watcher::{read_entry, read_leases, read_records};
-pub use records::{
-    Claim, ClaimState, FORMAT, Key, Lease, LeaseState, Member, MemberState, PlanMember, PlanRecord, PlanReservation,
-    PriorKnowledge, Record, RecordError, RejoinInfo,
+pub(crate) use records::{
+    Claim, ClaimState, Key, Lease, LeaseState, Member, MemberState, PlanMember, PlanRecord, PlanReservation,
+    PriorKnowledge, Record, RejoinInfo,
 };
 pub use revoke::end_lease;
 #[cfg(feature = "cli")]
 pub(crate) use revoke::revoke_lease;
-pub use ring_config::RingConfig;
-pub use store::{
-    AnsweringStream, CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,
-    WatchStream,
+pub(crate) use ring_config::RingConfig;
+pub use store::StoreError;
+pub(crate) use store::{
+    AnsweringStream, CasError, Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream,
 };
 
-pub use crate::types::OnLoss;
+pub(crate) use crate::types::OnLoss;
+
+/// Exported as `internals::coord`.
+#[cfg(feature = "internals")]
+#[allow(missing_docs)]
+pub(crate) mod for_tests {
+    pub use super::member_facts::MemberFacts;
+    pub use super::meta::Meta;
+    pub use super::record_watcher::{RecordEvent, RecordWatcher, Update, read_meta};
+    pub use super::records::{
+        Claim, ClaimState, Key, Lease, LeaseState, Member, MemberState, PlanMember, PlanRecord, Record,
+    };
+    pub use super::ring_config::RingConfig;
+    pub use super::store::{CasError, Entry, Position, Revision, Store, WatchItem, WatchScope, WatchStream};
+
+    pub mod mem {
+        pub use crate::coord::mem::{Faults, MemStore};
+    }
+
+    pub mod nats {
+        pub use crate::coord::nats::bucket::bucket_name;
+        pub use crate::coord::nats::watch::WatchTuning;
+    }
+}

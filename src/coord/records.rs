@@ -14,7 +14,7 @@ use super::store::Revision;
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Version};
 
 /// The format this release writes, and the only one it reads.
-pub const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 1;
 /// The prefix of every value that this version encodes.
 const FORMAT_PREFIX: &[u8] = b"{\"format\":1,";
 

@@ -115,8 +115,7 @@ alert_kinds! {
 
 impl AlertKind {
     /// Whether the alert concerns the whole ring, in which case every node raises it.
-    #[doc(hidden)]
-    pub const fn is_about_ring(self) -> bool {
+    pub(crate) const fn is_about_ring(self) -> bool {
         matches!(self, Self::ClusterUnhealthy | Self::SplitBrainRisk | Self::UnderReplicated)
     }
 

@@ -8,8 +8,7 @@ use super::meter::Usage;
 use crate::types::Time;
 
 /// Default utilisation above which a node is degraded.
-#[doc(hidden)]
-pub const DEGRADED_ABOVE: f64 = 0.9;
+pub(crate) const DEGRADED_ABOVE: f64 = 0.9;
 /// The recovery threshold as a fraction of the degradation threshold: 85% if that is 90%. A full cache in a container
 /// of the recommended size (`host::container::container_limit_for`) stays below it.
 const RECOVERY_FRACTION: f64 = 85.0 / 90.0;

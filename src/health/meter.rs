@@ -13,7 +13,6 @@ use crate::types::Time;
 const LIMITS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Resource usage of a process, as fractions from 0 to 1.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
     /// CPU usage relative to the container's quota or the available cores.

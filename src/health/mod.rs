@@ -32,14 +32,14 @@ pub(crate) use alert::{AlertChange, AlertTracker};
 pub(crate) use capacity::RingCapacity;
 pub(crate) use capacity::StateOccupancy;
 pub use consumer_report::ConsumerReport;
-pub use degradation::DEGRADED_ABOVE;
+pub(crate) use degradation::DEGRADED_ABOVE;
 pub(crate) use degradation::Degradation;
 #[cfg(feature = "http")]
 pub(crate) use durability::{Durability, DurabilityEvidence, Storage};
 pub(crate) use history::SAMPLE_INTERVAL;
 pub use job_counts::JobCounts;
 pub(crate) use meter::Meter;
-pub use meter::Usage;
+pub(crate) use meter::Usage;
 pub(crate) use missing_nodes::MemberNames;
 pub use reports::{Health, NodeLoad};
 pub(crate) use reports::{HealthBoard, HealthReport, LOAD_STEPS};
@@ -48,3 +48,9 @@ pub(crate) use rules::{AlertRules, RingSignals};
 pub(crate) use share::NodeShareEstimate;
 #[cfg(feature = "http")]
 pub(crate) use verdict::{HealthEvidence, HealthStatus, HealthVerdict, expected_replicas};
+
+/// Exported as `internals::health`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::meter::Usage;
+}

@@ -23,16 +23,25 @@ mod server;
 #[cfg(feature = "cli")]
 mod ui;
 
-pub use handlers::{AppState, WatchHub};
-pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
+pub use handlers::AppState;
+pub(crate) use handlers::WatchHub;
+pub use introspection::front;
+pub(crate) use protocol::ApiError;
+pub use protocol::RequestLimits;
 #[cfg(feature = "cli")]
 pub(crate) use protocol::rights::{Rights, TokenRole};
 #[cfg(feature = "cli")]
 pub(crate) use protocol::state_json;
-pub use protocol::{ApiError, RequestLimits};
 #[cfg(feature = "cli")]
 pub(crate) use router::{Access, App, AppSlot, Login, NamedToken, TokenSet};
 pub use router::{BrowserPolicy, BrowserPolicyError, app};
 pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
 #[cfg(feature = "cli")]
 pub(crate) use server::{TlsFiles, serve_with};
+
+/// Exported as `internals::http`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::handlers::WatchHub;
+    pub use super::introspection::{NodeView, OwnerView, cache_metrics, node_gauges};
+}

@@ -16,4 +16,11 @@ pub use query::JournalQuery;
 #[cfg(feature = "http")]
 pub(crate) use query::PAGE_ENTRIES_MAX;
 pub(crate) use query::is_event_type;
-pub use reader::{Journal, JournalPage};
+pub(crate) use reader::Journal;
+pub use reader::JournalPage;
+
+/// Exported as `internals::journal`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::reader::Journal;
+}

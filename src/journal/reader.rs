@@ -38,24 +38,6 @@ pub struct JournalPage {
 }
 
 /// Reads a ring's journal, even while no node is running. Cheap to clone.
-///
-/// ```no_run
-/// use nats_ring::RingName;
-/// use nats_ring::journal::{Journal, JournalQuery};
-///
-/// # async fn example(nats: nats_ring::Connections) -> Result<(), nats_ring::BoxError> {
-/// let journal = Journal::of(nats.data(), &RingName::new("cache-platform")?);
-/// let mut query = JournalQuery::default().of_type("node");
-/// loop {
-///     let page = journal.read(&query).await?;
-///     for entry in &page.entries {
-///         println!("{} {} {}", entry.at, entry.kind, entry.node);
-///     }
-///     let Some(cursor) = page.cursor else { break };
-///     query = query.after(cursor);
-/// }
-/// # Ok(()) }
-/// ```
 #[derive(Clone)]
 pub struct Journal {
     stream: JournalStream,

@@ -8,9 +8,8 @@ use crate::types::ErrorCode;
 pub(super) const PREFIX: &str = "nats_ring";
 
 /// How a request ended. Its label is the response's error code, or `ok`.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequestOutcome {
+pub(crate) enum RequestOutcome {
     /// Succeeded.
     Ok,
     /// Rejected as invalid.
@@ -45,7 +44,7 @@ impl RequestOutcome {
     ];
 
     /// The outcome of a request that ended with this error code.
-    pub fn of_error(code: &str) -> Self {
+    pub(crate) fn of_error(code: &str) -> Self {
         match ErrorCode::named(code) {
             Some(ErrorCode::BadRequest | ErrorCode::RequestIdReused) => Self::BadRequest,
             Some(ErrorCode::TooLarge) => Self::TooLarge,
@@ -74,9 +73,8 @@ impl RequestOutcome {
 }
 
 /// A hook of the service.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hook {
+pub(crate) enum Hook {
     /// `on_own`
     OnOwn,
     /// `on_release`
@@ -101,9 +99,8 @@ impl Hook {
 }
 
 /// How a planned move ended.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MoveOutcome {
+pub(crate) enum MoveOutcome {
     /// The target owns the partition.
     Done,
     /// The partition stayed where it was.

@@ -11,10 +11,9 @@ mod requests;
 mod sampled;
 pub(crate) mod traffic;
 
-pub use labels::{Hook, MoveOutcome, RequestOutcome};
+pub(crate) use labels::{Hook, RequestOutcome};
 pub use recorder::Metrics;
-pub use sampled::{Gauges, SampledMetric};
+pub(crate) use sampled::{Gauges, SampledMetric};
 
 /// Media type of [`Metrics::encode`]'s text.
-#[doc(hidden)]
-pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

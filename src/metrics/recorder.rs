@@ -81,13 +81,7 @@ impl Metrics {
         }
     }
 
-    /// Records a completed or abandoned request.
-    #[doc(hidden)]
-    pub fn record_request(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration) {
-        self.record_requests(operation, outcome, elapsed, 1);
-    }
-
-    /// Records `count` requests that took `elapsed` each.
+    /// Records `count` completed or abandoned requests that took `elapsed` each.
     pub(crate) fn record_requests(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration, count: u64) {
         self.requests.record(operation, outcome, elapsed, count);
     }
@@ -104,53 +98,46 @@ impl Metrics {
     }
 
     /// Records that this node became a partition's owner at a new epoch.
-    #[doc(hidden)]
-    pub fn record_epoch_change(&self) {
+    pub(crate) fn record_epoch_change(&self) {
         self.epoch_changes.inc();
     }
 
     /// Records a completed handoff from this node: its total duration, and how long requests were parked.
-    #[doc(hidden)]
-    pub fn record_move(&self, duration: Duration, pause: Duration) {
+    pub(crate) fn record_move(&self, duration: Duration, pause: Duration) {
         self.moves[MoveOutcome::Done as usize].inc();
         self.move_duration.observe(duration.as_secs_f64());
         self.handoff_pause.observe(pause.as_secs_f64());
     }
 
     /// Records an abandoned handoff from this node, and how long requests were parked.
-    #[doc(hidden)]
-    pub fn record_move_abandoned(&self, pause: Duration) {
+    pub(crate) fn record_move_abandoned(&self, pause: Duration) {
         self.moves[MoveOutcome::Abandoned as usize].inc();
         self.handoff_pause.observe(pause.as_secs_f64());
     }
 
     /// Records a service hook that failed or timed out.
-    #[doc(hidden)]
-    pub fn record_hook_failure(&self, hook: Hook) {
+    pub(crate) fn record_hook_failure(&self, hook: Hook) {
         self.hook_failures[hook as usize].inc();
     }
 
     /// Records the eviction of a member, by any node.
-    #[doc(hidden)]
-    pub fn record_eviction_seen(&self) {
+    pub(crate) fn record_eviction_seen(&self) {
         self.evictions_seen.inc();
     }
 
     /// Records the restart of a failed background task.
-    #[doc(hidden)]
-    pub fn record_task_restart(&self) {
+    pub(crate) fn record_task_restart(&self) {
         self.task_restarts.inc();
     }
 
     /// Records a request served with confirmation from all replicas while this node was suspended.
-    #[doc(hidden)]
-    pub fn record_confirmed_request(&self) {
+    pub(crate) fn record_confirmed_request(&self) {
         self.confirmed_requests.inc();
     }
 
     /// Encodes all metrics and the given gauges as OpenMetrics text.
-    #[doc(hidden)]
-    pub fn encode(&self, gauges: &Gauges) -> String {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn encode(&self, gauges: &Gauges) -> String {
         self.encode_with(gauges, &[])
     }
 
@@ -215,9 +202,9 @@ mod tests {
     #[test]
     fn requests_are_counted_by_operation_and_outcome_with_their_latency() {
         let metrics = Metrics::new(&["get", "set"]);
-        metrics.record_request("get", RequestOutcome::Ok, Duration::from_micros(300));
-        metrics.record_request("get", RequestOutcome::of_error("unknown"), Duration::from_secs(2));
-        metrics.record_request("set", RequestOutcome::of_error("something new"), Duration::ZERO);
+        metrics.record_requests("get", RequestOutcome::Ok, Duration::from_micros(300), 1);
+        metrics.record_requests("get", RequestOutcome::of_error("unknown"), Duration::from_secs(2), 1);
+        metrics.record_requests("set", RequestOutcome::of_error("something new"), Duration::ZERO, 1);
 
         let text = metrics.encode(&Gauges::default());
         assert!(has_line(&text, r#"nats_ring_requests_total{operation="get",outcome="ok"} 1"#), "{text}");
@@ -235,7 +222,7 @@ mod tests {
         let lines = metrics.encode(&Gauges::default()).lines().count();
 
         for number in 0..100 {
-            metrics.record_request(&format!("op{number}\"\n"), RequestOutcome::Ok, Duration::ZERO);
+            metrics.record_requests(&format!("op{number}\"\n"), RequestOutcome::Ok, Duration::ZERO, 1);
         }
 
         let text = metrics.encode(&Gauges::default());

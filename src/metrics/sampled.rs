@@ -13,7 +13,6 @@ use super::labels::PREFIX;
 type GaugeLabels = Vec<(&'static str, &'static str)>;
 
 /// One metric of a service, with its help text.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
 pub struct SampledMetric {
     name: &'static str,
@@ -104,7 +103,6 @@ impl SampledMetric {
 }
 
 /// The current state of a node and its ring, as metric values.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Gauges {
     /// Partitions of the ring.

@@ -35,12 +35,19 @@ pub(crate) use crate::ring::MemberChange;
 #[cfg(feature = "testing")]
 pub(crate) use base::NodeSettings;
 pub use base::{
-    CatchUpProgress, DEFAULT_LEASE, FullSyncLimits, InitialRingSettings, LaterAnswer, LearnerStatus, LossWait,
-    LossWaitKind, MemberStatus, MoveStatus, NodeParts, PartitionLearner, PartitionState, PartitionStatus, Phase,
-    RejoinSettings, ReservationStatus, RingShape, ShortOfMemory, Status, Suspended,
+    FullSyncLimits, InitialRingSettings, LearnerStatus, LossWait, LossWaitKind, MemberStatus, MoveStatus,
+    PartitionState, PartitionStatus, Phase, RejoinSettings, ReservationStatus, RingShape, ShortOfMemory, Status,
+    Suspended,
 };
+pub(crate) use base::{LaterAnswer, NodeParts};
 pub use driver::NodeError;
 pub use handle::{NodeBuilder, Queries, Ring, StartError, WeakRing};
 pub use membership::MetaError;
 #[cfg(feature = "cli")]
 pub(crate) use persistence::UnusedFiles;
+
+/// Exported as `internals::node`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::base::LaterAnswer;
+}

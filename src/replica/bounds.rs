@@ -6,7 +6,7 @@ use crate::types::PartitionCount;
 
 /// Size and time limits for replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bounds {
+pub(crate) struct Bounds {
     /// Maximum bytes of writes in one message. A larger write is sent alone.
     pub batch_max_bytes: usize,
     /// Bytes of recent writes that every replica retains, so that a slightly lagging one needs no full sync.
@@ -36,7 +36,7 @@ impl Bounds {
     /// Scales the log limits down to suit `memory_bytes` shared by `partitions` partitions: one pinned log may use 1/32
     /// of it, and all unpinned logs together 1/64.
     #[must_use]
-    pub fn scaled_to_memory(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
+    pub(crate) fn scaled_to_memory(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
         let fraction = |divisor: u64| usize::try_from(memory_bytes / divisor).unwrap_or(usize::MAX);
         Self {
             pinned_max_bytes: self.pinned_max_bytes.min(fraction(32).max(Self::PINNED_MIN_BYTES)),

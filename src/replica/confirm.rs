@@ -14,7 +14,7 @@ use crate::types::guard::{Guard, holds};
 
 /// A request for confirmation by all members. A later ticket is never less than an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket {
+pub(crate) struct Ticket {
     /// Number of the last message sent before the ticket was taken.
     number: u64,
     /// The owner's last write at that time.
@@ -23,7 +23,7 @@ pub struct Ticket {
 
 /// The latest state that all members have confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Confirmed {
+pub(crate) struct Confirmed {
     /// Every member has responded to this message or a later one.
     number: u64,
     committed: Version,
@@ -32,12 +32,12 @@ pub struct Confirmed {
 
 impl Confirmed {
     /// Whether the ticket is confirmed.
-    pub fn covers(&self, ticket: Ticket) -> bool {
+    pub(crate) fn covers(&self, ticket: Ticket) -> bool {
         self.number > ticket.number && self.committed >= ticket.tail
     }
 
     /// Whether a member knows a later epoch, in which case no further ticket is confirmed.
-    pub fn is_replaced(&self) -> bool {
+    pub(crate) fn is_replaced(&self) -> bool {
         self.replaced
     }
 }
@@ -56,7 +56,7 @@ impl Leader {
     ///
     /// Returns `None` if this owner was replaced, or if the recorded set may contain only the owner. In that case
     /// another node could take the partition without involving any replica that could confirm.
-    pub fn ticket(&mut self) -> Option<Ticket> {
+    pub(crate) fn ticket(&mut self) -> Option<Ticket> {
         if self.replaced || self.is_alone() {
             return None;
         }
@@ -66,7 +66,7 @@ impl Leader {
     }
 
     /// The current confirmation state.
-    pub fn confirmed(&self) -> Confirmed {
+    pub(crate) fn confirmed(&self) -> Confirmed {
         let acked_numbers =
             self.peers.values().filter(|peer| peer.required_for_commit()).map(|peer| peer.last_acked_number);
         let (number, committed) = match holds(Guard::ConfirmByAll) {

@@ -24,7 +24,7 @@ use crate::types::{Epoch, Time, Version};
 /// An operation that the service must apply before the response is sent. If it fails, call [`Follower::failed`] and
 /// send that response instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Apply {
+pub(crate) enum Apply {
     /// Drop the partition's data.
     Clear,
     /// Apply writes in order, skipping any that is older than its entry.
@@ -71,7 +71,7 @@ impl CompleteReplica {
 /// Requests must be handled one at a time, and each response sent only after the service has applied the accompanying
 /// operations.
 #[derive(Debug, Clone)]
-pub struct Follower {
+pub(crate) struct Follower {
     bounds: Bounds,
     /// Lower epochs are rejected.
     promised: Epoch,
@@ -84,7 +84,7 @@ pub struct Follower {
 
 impl Follower {
     /// Creates an empty follower that rejects epochs below `promised`.
-    pub fn new(promised: Epoch, bounds: Bounds) -> Self {
+    pub(crate) fn new(promised: Epoch, bounds: Bounds) -> Self {
         Self { bounds, promised, last_message_number: 0, state: ReplicaState::Empty, last_received: None }
     }
 
@@ -93,12 +93,12 @@ impl Follower {
     /// It rejects epochs below `known_epoch`. An earlier owner may not know that it was replaced, and any data it sent
     /// would never be dropped.
     #[must_use]
-    pub fn without_replica(&self, known_epoch: Epoch) -> Self {
+    pub(crate) fn without_replica(&self, known_epoch: Epoch) -> Self {
         Self::new(self.promised.max(known_epoch), self.bounds)
     }
 
     /// Converts a former owner into a follower of the owner at `promised`.
-    pub fn from_leader(promised: Epoch, leader: Leader) -> Self {
+    pub(crate) fn from_leader(promised: Epoch, leader: Leader) -> Self {
         let committed = leader.committed();
         let (mut log, bounds) = leader.into_log();
         pin_uncommitted(&mut log, committed, &bounds);
@@ -108,7 +108,7 @@ impl Follower {
     }
 
     /// Creates a follower for retained data that contains all writes up to `at`.
-    pub fn restored(promised: Epoch, at: Version, bounds: Bounds) -> Self {
+    pub(crate) fn restored(promised: Epoch, at: Version, bounds: Bounds) -> Self {
         let replica =
             CompleteReplica { log: Log::starting_at(at, bounds.log_bytes), consistent_from: None, stream: None };
         Self { bounds, promised, last_message_number: 0, state: ReplicaState::Complete(replica), last_received: None }
@@ -116,7 +116,7 @@ impl Follower {
 
     /// Carries the replica into the node's next incarnation, which cannot receive messages sent to this one. Returns
     /// `None` if the replica is not consistent, because an owner could not resume from it.
-    pub fn into_next(self) -> Option<Self> {
+    pub(crate) fn into_next(self) -> Option<Self> {
         match self.state {
             ReplicaState::Complete(replica) if replica.is_consistent() => {
                 let replica = CompleteReplica { consistent_from: None, stream: None, ..replica };
@@ -128,7 +128,7 @@ impl Follower {
 
     /// Becomes the owner at `epoch`, starting from this replica. Returns `None` if the replica is incomplete or has
     /// promised a later epoch.
-    pub fn into_leader(mut self, epoch: Epoch) -> Option<Leader> {
+    pub(crate) fn into_leader(mut self, epoch: Epoch) -> Option<Leader> {
         self.follow(epoch);
 
         match self.state {
@@ -140,7 +140,7 @@ impl Follower {
     }
 
     /// The replica's position, or `None` if it is incomplete.
-    pub fn at(&self) -> Option<Version> {
+    pub(crate) fn at(&self) -> Option<Version> {
         match &self.state {
             ReplicaState::Complete(replica) => Some(replica.log.tail()),
             _ => None,
@@ -148,7 +148,7 @@ impl Follower {
     }
 
     /// Memory used in addition to the service's: the log, or buffered out-of-order chunks.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         match &self.state {
             ReplicaState::Empty => 0,
             ReplicaState::Syncing(incoming) => incoming.buffered_bytes(),
@@ -158,12 +158,12 @@ impl Follower {
 
     /// Whether the replica holds exactly the writes up to [`Follower::at`]. After a full sync, this requires all writes
     /// made during the sync.
-    pub fn is_consistent(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         matches!(&self.state, ReplicaState::Complete(replica) if replica.is_consistent())
     }
 
     /// The highest message number received from the current owner.
-    pub fn last_message_number(&self) -> u64 {
+    pub(crate) fn last_message_number(&self) -> u64 {
         self.last_message_number
     }
 
@@ -178,12 +178,12 @@ impl Follower {
     }
 
     /// The lowest epoch that is accepted.
-    pub fn promised(&self) -> Epoch {
+    pub(crate) fn promised(&self) -> Epoch {
         self.promised
     }
 
     /// Rejects all lower epochs from now on. Returns the replica's position, or `None` if it is incomplete.
-    pub fn promise(&mut self, epoch: Epoch) -> Option<Version> {
+    pub(crate) fn promise(&mut self, epoch: Epoch) -> Option<Version> {
         if holds(Guard::ReplicaPromise) {
             self.follow(epoch);
         }
@@ -195,19 +195,19 @@ impl Follower {
     }
 
     /// Marks the replica as empty after the service failed to apply an operation, and returns the response to send.
-    pub fn failed(&mut self) -> ReplicationResponse {
+    pub(crate) fn failed(&mut self) -> ReplicationResponse {
         self.state = ReplicaState::Empty;
         ReplicationResponse::Elsewhere { at: None }
     }
 
     /// During a takeover, appends the writes following `after` that were fetched from a survivor. Returns the
     /// operations to apply.
-    pub fn fetched(&mut self, after: Version, changes: Vec<ReplicatedChange>) -> Vec<Apply> {
+    pub(crate) fn fetched(&mut self, after: Version, changes: Vec<ReplicatedChange>) -> Vec<Apply> {
         self.append(self.promised, after, changes).0
     }
 
     /// Handles a request. Returns the operations to apply, and the response to send afterwards.
-    pub fn handle(&mut self, now: Time, request: ReplicationRequest) -> (Vec<Apply>, ReplicationResponse) {
+    pub(crate) fn handle(&mut self, now: Time, request: ReplicationRequest) -> (Vec<Apply>, ReplicationResponse) {
         let outcome = self.handle_request(now, request);
 
         #[cfg(feature = "guard-switches")]

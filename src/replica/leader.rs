@@ -21,7 +21,7 @@ use crate::types::{Epoch, NodeId, Time, Version};
 
 /// The partition's replicas, excluding the owner.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members {
+pub(crate) struct Members {
     /// The last settled in-sync set.
     pub in_sync: BTreeSet<NodeId>,
     /// The proposed in-sync set. Until the change settles, both sets count.
@@ -33,7 +33,8 @@ pub struct Members {
 /// Work for one follower. Report its outcome, with its number, to [`Leader::on_response`] or
 /// [`Leader::finish_full_sync`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ScheduledSend {
+#[cfg(test)]
+pub(crate) struct ScheduledSend {
     /// The recipient.
     pub to: NodeId,
     /// Message number, which increases with everything that this owner sends.
@@ -44,7 +45,7 @@ pub struct ScheduledSend {
 
 /// The kind of message to send to a follower.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SendKind {
+pub(crate) enum SendKind {
     /// A single request.
     Append(ReplicationRequest),
     /// A full sync, whose stream ID is the message number. Call [`Leader::begin_full_sync`] when the snapshot starts,
@@ -54,7 +55,7 @@ pub enum SendKind {
 
 /// Why a request did not yield the follower's position.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplicationFailure {
+pub(crate) enum ReplicationFailure {
     /// No response arrived in time. The request may have been applied.
     Timeout,
     /// No subscriber is listening.
@@ -66,7 +67,7 @@ pub enum ReplicationFailure {
 
 /// A notification for the ring state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LeaderReport {
+pub(crate) enum LeaderReport {
     /// A learner has every committed write, and commits wait for it for as long as it is listed as a learner. Deliver
     /// this before the next [`Leader::set_members`].
     CaughtUp(NodeId),
@@ -81,7 +82,7 @@ pub enum LeaderReport {
 /// A write was appended out of sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("cannot log write {given}: it is not the owner's next write after {tail} at epoch {epoch}")]
-pub struct OutOfOrder {
+pub(crate) struct OutOfOrder {
     /// Version of the rejected write.
     pub given: Version,
     /// The owner's epoch.
@@ -92,7 +93,7 @@ pub struct OutOfOrder {
 
 /// Replicates one partition to its followers, with at most one request or full sync in flight to each.
 #[derive(Debug)]
-pub struct Leader {
+pub(crate) struct Leader {
     epoch: Epoch,
     pub(super) log: Log,
     /// The last write of earlier epochs.
@@ -111,7 +112,7 @@ pub struct Leader {
 
 impl Leader {
     /// Creates the leader for `epoch`, whose data is at the log's tail. Nothing is committed until the set is known.
-    pub fn new(epoch: Epoch, log: Log, bounds: Bounds) -> Self {
+    pub(crate) fn new(epoch: Epoch, log: Log, bounds: Bounds) -> Self {
         let mut offline = OfflineReplicas::default();
 
         if !bounds.return_delay.is_zero() {
@@ -136,28 +137,29 @@ impl Leader {
     }
 
     /// The owner's epoch.
-    pub fn epoch(&self) -> Epoch {
+    #[cfg(test)]
+    pub(crate) fn epoch(&self) -> Epoch {
         self.epoch
     }
 
     /// Version of the last write.
-    pub fn tail(&self) -> Version {
+    pub(crate) fn tail(&self) -> Version {
         self.log.tail()
     }
 
     /// The version for the next write.
-    pub fn next_version(&self) -> Version {
+    pub(crate) fn next_version(&self) -> Version {
         let tail = self.log.tail();
         if tail.epoch == self.epoch { tail.next() } else { Version::first_of(self.epoch) }
     }
 
     /// Consumes the leader, returning its log and limits.
-    pub fn into_log(self) -> (Log, Bounds) {
+    pub(crate) fn into_log(self) -> (Log, Bounds) {
         (self.log, self.bounds)
     }
 
     /// Replaces the whole membership. Idempotent.
-    pub fn set_members(&mut self, members: &Members) {
+    pub(crate) fn set_members(&mut self, members: &Members) {
         let tail = self.log.tail();
         let in_pending = |node: &NodeId| members.pending.as_ref().is_some_and(|pending| pending.contains(node));
         let is_listed =
@@ -213,7 +215,8 @@ impl Leader {
     /// # Errors
     ///
     /// [`OutOfOrder`] if its version is not [`Leader::next_version`].
-    pub fn append(&mut self, change: ReplicatedChange) -> Result<(), OutOfOrder> {
+    #[cfg(test)]
+    pub(crate) fn append(&mut self, change: ReplicatedChange) -> Result<(), OutOfOrder> {
         self.append_copy(&change)
     }
 
@@ -240,7 +243,8 @@ impl Leader {
     }
 
     /// Returns the work to send now.
-    pub fn due(&mut self, now: Time) -> Vec<ScheduledSend> {
+    #[cfg(test)]
+    pub(crate) fn due(&mut self, now: Time) -> Vec<ScheduledSend> {
         let mut nodes = Vec::new();
         self.queue_due(now, |node| nodes.push(node.clone()));
 
@@ -329,7 +333,7 @@ impl Leader {
     }
 
     /// Handles the outcome of a [`SendKind::Append`]. Ignores a response that is no longer awaited.
-    pub fn on_response(
+    pub(crate) fn on_response(
         &mut self,
         now: Time,
         from: &NodeId,
@@ -381,7 +385,7 @@ impl Leader {
     ///
     /// Call this before reading the snapshot's first entry, so that the snapshot includes every write up to that
     /// version.
-    pub fn begin_full_sync(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
+    pub(crate) fn begin_full_sync(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
         let tail = self.full_sync_tail(to, stream)?;
         self.peers.get_mut(to)?.in_flight = Some(InFlightRequest::FullSync { stream, since: Some(tail) });
         self.recompute();
@@ -391,7 +395,7 @@ impl Leader {
 
     /// The owner's tail, for a running full sync. Returns `None` if it was cancelled, or if the log no longer reaches
     /// back to its start.
-    pub fn full_sync_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
+    pub(crate) fn full_sync_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
         match self.peers.get(to)?.in_flight {
             Some(InFlightRequest::FullSync { stream: current, since })
                 if current == stream && !self.replaced && since.is_none_or(|since| self.log.contains(since)) =>
@@ -404,7 +408,7 @@ impl Leader {
 
     /// If the log no longer reaches back to the start of this full sync, returns the retention limit in bytes that was
     /// exceeded.
-    pub fn outpaced(&self, to: &NodeId, stream: u64) -> Option<usize> {
+    pub(crate) fn outpaced(&self, to: &NodeId, stream: u64) -> Option<usize> {
         match self.peers.get(to)?.in_flight {
             Some(InFlightRequest::FullSync { stream: current, since: Some(since) }) if current == stream => {
                 (!self.log.contains(since)).then_some(self.bounds.pinned_max_bytes)
@@ -415,7 +419,13 @@ impl Leader {
 
     /// Handles the outcome of a [`SendKind::Copy`], even a cancelled one. `Ok` means that its final message was
     /// answered with `At`.
-    pub fn finish_full_sync(&mut self, now: Time, to: &NodeId, stream: u64, result: Result<(), ReplicationFailure>) {
+    pub(crate) fn finish_full_sync(
+        &mut self,
+        now: Time,
+        to: &NodeId,
+        stream: u64,
+        result: Result<(), ReplicationFailure>,
+    ) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(to) else { return };
         let Some(InFlightRequest::FullSync { stream: current, since }) = peer.in_flight else { return };
@@ -443,17 +453,17 @@ impl Leader {
     }
 
     /// The version up to which every member of the current and pending sets has all writes.
-    pub fn committed(&self) -> Version {
+    pub(crate) fn committed(&self) -> Version {
         self.committed
     }
 
     /// Takes the pending reports. Each state change is reported once.
-    pub fn reports(&mut self) -> Vec<LeaderReport> {
+    pub(crate) fn reports(&mut self) -> Vec<LeaderReport> {
         std::mem::take(&mut self.reports)
     }
 
     /// The next time at which [`Leader::due`] has work even if no response arrives.
-    pub fn next_wake(&self) -> Option<Time> {
+    pub(crate) fn next_wake(&self) -> Option<Time> {
         let tail = self.log.tail();
         let confirm_after = self.confirming.requested;
         let wake_time = |peer: &Peer| {
@@ -465,7 +475,7 @@ impl Leader {
     }
 
     /// The progress of each follower and learner.
-    pub fn progress(&self) -> Vec<Progress> {
+    pub(crate) fn progress(&self) -> Vec<Progress> {
         let peer_progress = |(node, peer): (&NodeId, &Peer)| Progress {
             node: node.clone(),
             member: peer.is_member(),
@@ -478,7 +488,7 @@ impl Leader {
     }
 
     /// Responds to a request that treats this owner as a follower.
-    pub fn respond(&self, request: &ReplicationRequest) -> ReplicationResponse {
+    pub(crate) fn respond(&self, request: &ReplicationRequest) -> ReplicationResponse {
         if request.epoch() < self.epoch {
             return ReplicationResponse::Stale { promised: self.epoch };
         }
@@ -512,13 +522,13 @@ impl Leader {
     }
 
     /// Whether the node is in the current or the pending set.
-    pub fn is_member(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_member(&self, node: &NodeId) -> bool {
         self.peers.get(node).is_some_and(Peer::is_member)
     }
 
     /// The nodes added by the pending set that have every committed write, and have responded since the set named them.
     /// An earlier response does not count, because the replica may have been dropped since.
-    pub fn joined(&self) -> impl Iterator<Item = &NodeId> {
+    pub(crate) fn joined(&self) -> impl Iterator<Item = &NodeId> {
         let has_committed_writes = |peer: &Peer| peer.acknowledged().is_some_and(|at| at >= self.committed);
         let acked_since_added = |peer: &Peer| {
             peer.added_after_number.is_some_and(|added_after_number| peer.last_acked_number > added_after_number)
@@ -532,29 +542,30 @@ impl Leader {
 
     /// The earliest deadline for an offline node to return, and the bytes of writes retained only so that offline nodes
     /// can resume without a full sync.
-    pub fn retained_for_absent(&self) -> Option<(Time, usize)> {
+    pub(crate) fn retained_for_absent(&self) -> Option<(Time, usize)> {
         let until = self.offline.next_deadline()?;
         Some((until, self.log.bytes().saturating_sub(self.lacking_bytes().max(self.bounds.log_bytes))))
     }
 
     /// Stops retaining writes for offline nodes.
-    pub fn forget_absent(&mut self) {
+    pub(crate) fn forget_absent(&mut self) {
         self.offline.clear();
         self.update_log_pin();
     }
 
     /// Memory used by the log.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.log.memory_bytes()
     }
 
     /// Bytes of writes that some follower or learner still lacks.
-    pub fn lacking_bytes(&self) -> usize {
+    pub(crate) fn lacking_bytes(&self) -> usize {
         self.needed_after().and_then(|after| self.log.bytes_after(after)).unwrap_or_default()
     }
 
     /// Bytes of writes in the log.
-    pub fn log_bytes(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn log_bytes(&self) -> usize {
         self.log.bytes()
     }
 

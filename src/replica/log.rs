@@ -52,7 +52,7 @@ pub(super) fn follows(previous: Version, next: Version) -> bool {
 
 /// A contiguous run of a partition's latest writes, bounded in bytes. The newest write is retained whatever its size.
 #[derive(Debug, Clone)]
-pub struct Log {
+pub(crate) struct Log {
     /// The version just before the oldest retained write.
     base: Version,
     pub(super) entries: VecDeque<LogEntry>,
@@ -80,46 +80,42 @@ pub(super) struct Pin {
 
 impl Log {
     /// Creates an empty log for a replica that has every write up to `base`.
-    pub fn starting_at(base: Version, max_bytes: usize) -> Self {
+    pub(crate) fn starting_at(base: Version, max_bytes: usize) -> Self {
         Self { base, entries: VecDeque::new(), total_at_base: 0, max_bytes, pin: None, chunk: BytesMut::new() }
     }
 
     /// The newest version, or the base if the log is empty.
-    pub fn tail(&self) -> Version {
+    pub(crate) fn tail(&self) -> Version {
         self.entries.back().map_or(self.base, |newest| newest.change.version)
     }
 
     /// The version just before the oldest retained write.
-    pub fn base(&self) -> Version {
+    pub(crate) fn base(&self) -> Version {
         self.base
     }
 
     /// Total weight of the retained writes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         (self.total_at_tail() - self.total_at_base) as usize
     }
 
     /// Estimated memory use, including heap overhead.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes() + self.entries.len() * HEAP_BYTES
     }
 
     /// Whether `version` is the base or a retained write.
-    pub fn contains(&self, version: Version) -> bool {
+    pub(crate) fn contains(&self, version: Version) -> bool {
         self.index_after(version).is_some()
     }
 
     /// Whether `next` can directly follow the tail.
-    pub fn accepts(&self, next: Version) -> bool {
+    #[cfg(test)]
+    pub(crate) fn accepts(&self, next: Version) -> bool {
         follows(self.tail(), next)
     }
 
-    /// Appends a write and trims the oldest ones. The caller must have checked [`Log::accepts`].
-    pub fn push(&mut self, change: ReplicatedChange) {
-        self.push_copy(&change);
-    }
-
-    /// Like [`Log::push`], for a caller that still needs the write.
+    /// Appends a write that follows the tail, and trims the oldest ones.
     pub(super) fn push_copy(&mut self, change: &ReplicatedChange) {
         let change = ReplicatedChange { body: self.retain_body(&change.body), ..*change };
         let total_bytes = self.total_at_tail() + change.weight() as u64;
@@ -132,7 +128,7 @@ impl Log {
 
     /// Returns the writes after `version`, up to `max_bytes`; the first is included whatever its size. Returns `None`
     /// if the log does not contain `version`.
-    pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<ReplicatedChange>> {
+    pub(crate) fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<ReplicatedChange>> {
         let start = self.index_after(version)?;
         let limit = self.total_before(start).saturating_add(max_bytes as u64);
         let fitting = self.entries.range(start..).take_while(|entry| entry.total_bytes <= limit).count();
@@ -141,7 +137,7 @@ impl Log {
     }
 
     /// Total weight of the writes after `version`, or `None` if the log does not contain it.
-    pub fn bytes_after(&self, version: Version) -> Option<usize> {
+    pub(crate) fn bytes_after(&self, version: Version) -> Option<usize> {
         Some((self.total_at_tail() - self.total_before(self.index_after(version)?)) as usize)
     }
 

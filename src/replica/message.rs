@@ -12,11 +12,11 @@ use super::log::ReplicatedChange;
 use crate::types::{Epoch, NodeId, Version};
 
 /// Maximum number of full-sync chunks in flight. A chunk beyond this window is rejected.
-pub const CHUNK_WINDOW: u32 = 8;
+pub(crate) const CHUNK_WINDOW: u32 = 8;
 
 /// A replication request. All but `Leave` go to a replica, from the owner or from a node that is taking over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReplicationRequest {
+pub(crate) enum ReplicationRequest {
     /// Appends the writes that follow `prev`. With no changes, it only probes the follower's position.
     Append {
         /// The owner's epoch.
@@ -93,13 +93,13 @@ pub enum ReplicationRequest {
 
 impl ReplicationRequest {
     /// Builds a chunk and computes its checksum.
-    pub fn chunk(epoch: Epoch, stream: u64, number: u32, age: Duration, body: Bytes) -> Self {
+    pub(crate) fn chunk(epoch: Epoch, stream: u64, number: u32, age: Duration, body: Bytes) -> Self {
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
         Self::CopyChunk { epoch, stream, number, checksum: xxh3_64(&body), age_ms, body }
     }
 
     /// The epoch that the request carries.
-    pub fn epoch(&self) -> Epoch {
+    pub(crate) fn epoch(&self) -> Epoch {
         match self {
             Self::Append { epoch, .. }
             | Self::CopyBegin { epoch, .. }
@@ -114,7 +114,7 @@ impl ReplicationRequest {
 
 /// The response to a [`ReplicationRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReplicationResponse {
+pub(crate) enum ReplicationResponse {
     /// The replica has exactly the requester's history up to this version.
     At(Version),
     /// The replica is not at the position that the requester expected.

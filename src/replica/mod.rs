@@ -30,14 +30,17 @@ mod tests;
 #[cfg(feature = "guard-switches")]
 mod validate;
 
-pub use bounds::Bounds;
-pub use confirm::{Confirmed, Ticket};
-pub use follower::{Apply, Follower};
+pub(crate) use bounds::Bounds;
+pub(crate) use confirm::Ticket;
+pub(crate) use follower::{Apply, Follower};
 pub(crate) use lag::ReplicaLag;
-pub use leader::{Leader, LeaderReport, Members, OutOfOrder, ReplicationFailure, ScheduledSend, SendKind};
-pub use log::{Log, ReplicatedChange};
-pub use message::{CHUNK_WINDOW, ReplicationRequest, ReplicationResponse};
-pub use peer::{PeerState, Progress};
+#[cfg(test)]
+pub(crate) use leader::ScheduledSend;
+pub(crate) use leader::{Leader, LeaderReport, Members, ReplicationFailure, SendKind};
+pub(crate) use log::Log;
+pub use log::ReplicatedChange;
+pub(crate) use message::{CHUNK_WINDOW, ReplicationRequest, ReplicationResponse};
+pub(crate) use peer::{PeerState, Progress};
 
 /// State that checks its invariants in test builds. This module's implementations are in `validate`.
 #[cfg(feature = "guard-switches")]

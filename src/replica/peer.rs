@@ -177,7 +177,7 @@ impl Peer {
 
 /// A follower's replication state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PeerState {
+pub(crate) enum PeerState {
     /// Its position is not yet known.
     Asked,
     /// It is replicating from the owner's log.
@@ -190,7 +190,7 @@ pub enum PeerState {
 
 /// A follower's replication progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// The follower.
     pub node: NodeId,
     /// Whether it is in the in-sync set, or in a pending change to the set.

@@ -12,10 +12,9 @@ pub(crate) mod io;
 mod lease;
 mod machine;
 mod metadata_backup;
-#[doc(hidden)]
-pub mod plan;
+pub(crate) mod plan;
 mod settings;
-mod status;
+pub(crate) mod status;
 mod view;
 
 pub(crate) use congestion::CongestionWindow;
@@ -28,5 +27,14 @@ pub(crate) use machine::{ExpiredFailure, GcRound, Inheritance, Machine, StaleRec
 pub(crate) use metadata_backup::MetadataBackup;
 pub use settings::Timing;
 pub(crate) use settings::{Identity, PreviousMembership};
-pub use status::{MemberStatus, MoveStatus, PartitionState, ReservationStatus};
 pub(crate) use status::{Participation, PartitionWait, WaitKind};
+
+/// Exported as `internals::ring`.
+#[cfg(feature = "internals")]
+#[allow(missing_docs)]
+pub(crate) mod for_tests {
+
+    pub mod plan {
+        pub use crate::ring::plan::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput, plan};
+    }
+}

@@ -121,14 +121,14 @@ impl Timing {
     }
 
     /// Time between heartbeats, their timeout, and the longest reconnect delay: a sixth of the lease.
-    #[doc(hidden)]
-    pub fn beat(&self) -> Duration {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn beat(&self) -> Duration {
         self.lease / 6
     }
 
     /// How long after sending an acknowledged heartbeat the node may act: three quarters of the lease.
-    #[doc(hidden)]
-    pub fn act(&self) -> Duration {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn act(&self) -> Duration {
         self.lease * 3 / 4
     }
 
@@ -140,21 +140,19 @@ impl Timing {
 
     /// How long after sending an acknowledged heartbeat a suspended node may serve requests that its followers confirm:
     /// ten leases. All nodes rely on this ratio.
-    #[doc(hidden)]
-    pub fn suspend_limit(&self) -> Duration {
+    pub(crate) fn suspend_limit(&self) -> Duration {
         self.lease * 10
     }
 
     /// How long a node waits before starting a partition empty while its old in-sync set may still be serving. Longer
     /// than [`Timing::suspend_limit`] on a clock that runs 5% slow.
-    #[doc(hidden)]
-    pub fn set_ends_after(&self) -> Duration {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn set_ends_after(&self) -> Duration {
         self.lease * 11
     }
 
     /// The delay before the next attempt after this many consecutive failures.
-    #[doc(hidden)]
-    pub fn backoff_after(&self, failures: u32) -> Duration {
+    pub(crate) fn backoff_after(&self, failures: u32) -> Duration {
         // The exponent is capped so that the shift cannot overflow.
         self.backoff.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(self.backoff_max)
     }

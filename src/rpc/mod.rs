@@ -21,7 +21,7 @@
 mod connectivity;
 mod router;
 mod routes;
-pub mod server;
+pub(crate) mod server;
 pub(crate) mod trace;
 mod transport;
 mod wire;
@@ -30,33 +30,30 @@ mod wire;
 pub(crate) use router::Pauses;
 pub use router::RoutedCall;
 pub(crate) use router::{AttemptPath, InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit};
-#[doc(hidden)]
-pub use router::{Router, RouterParts};
-pub use routes::Route;
+pub(crate) use router::{Router, RouterParts};
+pub(crate) use routes::Route;
+pub(crate) use routes::RouteTable;
 pub(crate) use routes::{Loss, LossEnd};
-#[doc(hidden)]
-pub use routes::{RouteChanges, RouteTable};
 #[cfg(feature = "opentelemetry")]
 pub use trace::record_spans;
-#[doc(hidden)]
-pub use trace::{TRACE_HEADER, parse_traceparent};
-pub use trace::{current_trace, traced};
-#[doc(hidden)]
-pub use transport::{mem, micro, nats};
-pub use wire::status;
+pub(crate) use trace::{TRACE_HEADER, parse_traceparent};
+pub(crate) use trace::{current_trace, traced};
+pub(crate) use transport::{mem, micro, nats};
+pub(crate) use wire::Bus;
+pub use wire::BusError;
+#[cfg(feature = "cli")]
+pub(crate) use wire::Rejection;
+pub use wire::RequestError;
+pub(crate) use wire::status;
 pub(crate) use wire::{
     BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaReadReason, ReplicaResponse, stale_seconds,
     with_stale,
 };
-pub use wire::{Bus, BusError};
-pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+pub use wire::{CallError, CallOptions, Caller, OneCall, Reply, Resend};
 pub(crate) use wire::{DEADLINE_PASSED, PARTLY_APPLIED, RETRY_AGE_HEADER};
-#[doc(hidden)]
-pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
-#[cfg(feature = "cli")]
-pub(crate) use wire::{Rejection, StatedVerdict};
-#[doc(hidden)]
-pub use wire::{drain, envelope, subject};
+pub(crate) use wire::{Headers, Message, Subscription, UNREADABLE_HEADER};
+pub(crate) use wire::{READ_TIMEOUT, WRITE_TIMEOUT};
+pub(crate) use wire::{drain, envelope, subject};
 
 pub(crate) use connectivity::{ConnectivityMonitor, NetworkFault, NetworkStatus, Participant, RingPeers};
 pub(crate) use server::relayed_response;
@@ -66,3 +63,46 @@ pub(crate) use wire::memory_report::{MEMORY_QUERY, MemoryReport};
 pub(crate) use wire::peer_probe;
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
 pub(crate) use wire::reply_subject::is_allowed_for_relay;
+
+/// Exported as `internals::rpc`.
+#[cfg(feature = "internals")]
+#[allow(missing_docs)]
+pub(crate) mod for_tests {
+    pub use super::router::{Router, RouterParts};
+    pub use super::routes::RouteTable;
+    pub use super::trace::{current_trace, traced};
+    pub use super::wire::Bus;
+    pub use super::wire::WRITE_TIMEOUT;
+    pub use super::wire::{Headers, Message, Subscription};
+
+    pub mod drain {
+        pub use crate::rpc::drain::{DrainAnswer, DrainRequest};
+    }
+
+    pub mod envelope {
+        pub use crate::rpc::envelope::{
+            CallHead, ChunkHead, DedupHead, EnvelopeError, FarewellHead, MAX_HOPS, OfferHead, ReplyHead, Verdict, open,
+            seal,
+        };
+    }
+
+    pub mod mem {
+        pub use crate::rpc::mem::{BusFaults, MemBus, MemSwitch};
+    }
+
+    pub mod micro {
+        pub use crate::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
+    }
+
+    pub mod nats {
+        pub use crate::rpc::nats::NatsBus;
+    }
+
+    pub mod server {
+        pub use crate::rpc::server::ServerLimits;
+    }
+
+    pub mod subject {
+        pub use crate::rpc::subject::{Intent, QUEUE};
+    }
+}

@@ -33,7 +33,7 @@ pub struct BuiltinHooks<'a> {
 }
 
 /// For test services outside this crate.
-#[cfg(feature = "guard-switches")]
+#[cfg(feature = "internals")]
 impl<'a> BuiltinHooks<'a> {
     /// Replaces the hooks on the path of a request.
     #[must_use]

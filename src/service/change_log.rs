@@ -77,33 +77,28 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>>;
 
     /// The state that `committed` would return at once. `None` if it would wait or fail, or if that is not known.
-    #[doc(hidden)]
     fn committed_now(&self, _version: Version) -> Option<ReplicationState> {
         None
     }
 
     /// Completes when the node's write-ahead log has all changes appended so far. `None` if there is nothing to wait
     /// for. The ring waits for this before it responds to a request.
-    #[doc(hidden)]
     fn logged(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
     /// Replaces `logged` for a response that nobody sees. `None` while the log keeps up with the changes.
-    #[doc(hidden)]
     fn backlog_logged(&self) -> Option<BoxFuture<'static, ()>> {
         self.logged()
     }
 
     /// Whether responses may have to wait for `logged`.
-    #[doc(hidden)]
     fn has_write_ahead_log(&self) -> bool {
         false
     }
 
     /// Completes when all changes appended so far would survive a power failure of all in-sync replicas, or fails if
     /// the grant ends first. `None` if this node has no write-ahead log. There is no timeout.
-    #[doc(hidden)]
     fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         None
     }
@@ -111,13 +106,11 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// Like `synced`, but never completes successfully on the strength of a log that is paused, or of a replica that
     /// could not be recovered from disk. Concurrent calls share their syncs. If the changes were committed when the
     /// grant ended, the wait continues for a limited time.
-    #[doc(hidden)]
     fn durable(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         self.synced()
     }
 
     /// Why `durable` cannot complete at present, as far as this node knows.
-    #[doc(hidden)]
     fn durability_problem(&self) -> Option<String> {
         None
     }
@@ -130,21 +123,18 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     }
 
     /// The time that a write must have left when it executes, so that it is replicated before its deadline.
-    #[doc(hidden)]
     fn replication_time(&self) -> Duration {
         Duration::ZERO
     }
 
     /// The wait before a write of this size may execute, if the replicas lag too far. There is no timeout. It may fail
     /// if the grant ends.
-    #[doc(hidden)]
     fn before_write(&self, _bytes: usize) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         None
     }
 
     /// The wait before the writes so far may be acknowledged at `eventual`, if the replicas lag. There is no timeout.
     /// It fails if the grant ends.
-    #[doc(hidden)]
     fn before_acknowledgement(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         None
     }

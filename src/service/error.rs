@@ -11,14 +11,11 @@ use crate::types::{ErrorCode, Executed};
 
 /// Error code: too few replicas are in sync, and the request was not executed. Routers retry for a while, because more
 /// may catch up soon.
-#[doc(hidden)]
 pub const NOT_ENOUGH_REPLICAS: &str = ErrorCode::NotEnoughReplicas.as_str();
 /// Error code: the service does not know whether the request took effect.
-#[doc(hidden)]
-pub const UNKNOWN: &str = ErrorCode::Unknown.as_str();
+pub(crate) const UNKNOWN: &str = ErrorCode::Unknown.as_str();
 /// Error code: the request ID was already used for a different request. This request was not executed.
-#[doc(hidden)]
-pub const REQUEST_ID_REUSED: &str = ErrorCode::RequestIdReused.as_str();
+pub(crate) const REQUEST_ID_REUSED: &str = ErrorCode::RequestIdReused.as_str();
 
 /// A rejection or failure that a service returns to its caller.
 ///

@@ -18,7 +18,6 @@ use crate::types::{Clock, Epoch, FencingToken, PartitionId, Time};
 ///
 /// The gate is checked before each request executes and again before its response is sent. For a limited time after it
 /// closes, the node is suspended and may serve only requests that all in-sync replicas confirm.
-#[doc(hidden)]
 pub struct Gate {
     /// When the gate closes. Zero if it was closed explicitly or never opened.
     open_until_nanos: AtomicU64,
@@ -107,7 +106,6 @@ impl fmt::Debug for Gate {
 }
 
 /// The validity of one grant. It is revoked when the partition is handed off or lost, even if the gate is still open.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Validity {
     revoked: AtomicBool,
@@ -179,15 +177,15 @@ pub struct Grant {
 
 impl Grant {
     /// Creates a grant that is current as long as `validity` holds.
-    #[doc(hidden)]
-    pub fn new(partition: PartitionId, token: FencingToken, validity: Arc<Validity>) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn new(partition: PartitionId, token: FencingToken, validity: Arc<Validity>) -> Self {
         Self { partition, token, validity, log: None }
     }
 
     /// Attaches the partition's replication log.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_log(self, log: Arc<dyn ChangeLog>) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn with_log(self, log: Arc<dyn ChangeLog>) -> Self {
         Self { log: Some(log), ..self }
     }
 
@@ -239,8 +237,7 @@ impl Grant {
 
     /// Whether this node may serve a request while suspended, provided that all in-sync replicas then confirm it
     /// ([`ChangeLog::confirm`]). Requires at least one follower, and that the suspension limit has not passed.
-    #[doc(hidden)]
-    pub fn may_be_confirmed(&self) -> bool {
+    pub(crate) fn may_be_confirmed(&self) -> bool {
         self.validity.may_be_confirmed() && self.log().is_some_and(|log| log.copies().in_sync > 1)
     }
 }

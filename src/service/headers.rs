@@ -9,41 +9,33 @@ use super::ServiceError;
 /// They travel in the head of a message, which has 64 KiB.
 const CALLER_HEADERS_MAX_BYTES: usize = 16 * 1024;
 
-/// HTTP programs also send Latin-1, and replacement characters would make different values look the same.
-fn header_text(value: &[u8]) -> String {
-    let latin1 = |_| value.iter().copied().map(char::from).collect();
-
-    str::from_utf8(value).map_or_else(latin1, str::to_owned)
-}
-
 /// The headers of a call that the ring forwards to the handler, by their names in lower case.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct CallerHeaders(pub(crate) BTreeMap<String, String>);
 
 impl CallerHeaders {
     /// Selects the headers that `names` lists, in any case. Repeated values are joined by commas.
-    pub(crate) fn select<'a>(names: &[String], headers: impl Iterator<Item = (&'a str, &'a [u8])>) -> Self {
+    pub(crate) fn select<'a>(names: &[String], headers: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut selected = BTreeMap::<String, String>::new();
         let is_listed = |name: &str| names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
 
         for (name, value) in headers.filter(|(name, _)| is_listed(name)) {
-            let value = header_text(value);
             let entry = selected.entry(name.to_ascii_lowercase());
 
-            entry.and_modify(|values| values.extend([", ", &value])).or_insert_with(|| value.clone());
+            entry.and_modify(|values| values.extend([", ", value])).or_insert_with(|| value.to_owned());
         }
 
         Self(selected)
     }
 
     pub(crate) fn of_nats(names: &[String], headers: &[(String, String)]) -> Self {
-        Self::select(names, headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))
+        Self::select(names, headers.iter().map(|(name, value)| (name.as_str(), value.as_str())))
     }
 
     /// An owner selects again, so that no caller can set a header that the worker trusts to come from its sidecar.
     #[cfg(feature = "cli")]
     pub(crate) fn only(&self, names: &[String]) -> Self {
-        Self::select(names, self.0.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))
+        Self::select(names, self.0.iter().map(|(name, value)| (name.as_str(), value.as_str())))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

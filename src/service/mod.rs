@@ -4,6 +4,7 @@ mod builtin;
 mod change_log;
 mod error;
 pub(crate) mod error_facts;
+mod fast_path;
 mod grant;
 mod headers;
 mod journal_buffer;
@@ -20,11 +21,15 @@ use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use builtin::{BuiltinHooks, FastPathHooks, MembershipHooks};
+pub use builtin::BuiltinHooks;
+pub(crate) use builtin::{FastPathHooks, MembershipHooks};
 pub(crate) use builtin::{JobHooks, KeyQueueHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks, StoredStateHooks};
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
-pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
-pub use grant::{Gate, Grant, Validity};
+pub use error::ServiceError;
+pub(crate) use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, UNKNOWN};
+pub(crate) use fast_path::{ExecutedNow, UpcomingKey};
+pub use grant::Grant;
+pub(crate) use grant::{Gate, Validity};
 pub(crate) use headers::{CallerHeaders, ResponseHead};
 pub use journal_buffer::JournalBuffer;
 pub(crate) use memory_hooks::{AppliedRefill, MemoryHooks, MemoryUsage, Refill, RefillPosition, RefillStep, Shortage};
@@ -32,6 +37,15 @@ pub(crate) use memory_hooks::{AppliedRefill, MemoryHooks, MemoryUsage, Refill, R
 use crate::health::Vitals;
 #[doc(inline)]
 pub use crate::replica::ReplicatedChange;
+
+/// Exported as `internals::service`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::builtin::{FastPathHooks, MembershipHooks};
+    pub use super::error::NOT_ENOUGH_REPLICAS;
+    pub use super::fast_path::{ExecutedNow, UpcomingKey};
+    pub use super::grant::{Gate, Validity};
+}
 use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
 
 /// Any error of a service.
@@ -168,30 +182,9 @@ pub struct Memory {
 /// [`Service::prepare`] and [`Service::perform`].
 pub type Preparation = BoxFuture<'static, Result<(), ServiceError>>;
 
-/// The result of `FastPathHooks::execute_now`.
-#[doc(hidden)]
-#[non_exhaustive]
-pub enum ExecutedNow {
-    /// The result is final.
-    Finished(Result<(), ServiceError>),
-    /// The response must wait, as for replicas, and an error replaces it. The request counts as running meanwhile.
-    Waiting(Preparation),
-}
-
-/// A key that is about to be used. See `FastPathHooks::prefetch_keys`.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UpcomingKey<'a> {
-    pub(crate) partition: PartitionId,
-    pub(crate) key: &'a [u8],
-    /// The ID that the owner will look up.
-    pub(crate) request_id: Option<crate::types::RequestId>,
-}
-
 /// An in-flight read through the near cache. Resolves to the response and, if that may be stale, a bound on its
 /// staleness.
-#[doc(hidden)]
-pub type ReadThrough = BoxFuture<'static, Result<(Bytes, Option<Duration>), ServiceError>>;
+pub(crate) type ReadThrough = BoxFuture<'static, Result<(Bytes, Option<Duration>), ServiceError>>;
 
 /// A partition's state as a stream of chunks, each of which fits in one message.
 ///

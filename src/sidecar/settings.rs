@@ -8,7 +8,7 @@ use hyper::{HeaderMap, StatusCode};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::body_label::BodyLabel;
-use crate::service::{CallerHeaders, ResponseHead};
+use crate::service::{CallerHeaders, ResponseHead, ServiceError};
 
 /// Tells a status that is the worker's from one that is the ring's.
 const STATUS_HEADER: &str = "Ring-Status";
@@ -54,10 +54,18 @@ impl Passthrough {
         xxh3_64(text.as_bytes())
     }
 
-    pub(crate) fn select_caller_headers(&self, headers: &HeaderMap) -> CallerHeaders {
-        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+    pub(crate) fn select_caller_headers(&self, headers: &HeaderMap) -> Result<CallerHeaders, ServiceError> {
+        let is_forwarded = |name: &str| self.caller_headers.iter().any(|listed| listed.eq_ignore_ascii_case(name));
+        let mut forwarded = Vec::new();
 
-        CallerHeaders::select(&self.caller_headers, headers)
+        for (name, value) in headers.iter().filter(|(name, _)| is_forwarded(name.as_str())) {
+            let text = str::from_utf8(value.as_bytes()).map_err(|_| {
+                ServiceError::bad_request(format!("header {name} is not UTF-8: percent-encode its value"))
+            })?;
+            forwarded.push((name.as_str(), text));
+        }
+
+        Ok(CallerHeaders::select(&self.caller_headers, forwarded.into_iter()))
     }
 
     /// Adds the parts of the worker's response that callers get.
@@ -110,6 +118,14 @@ mod tests {
 
     fn location(value: &[u8]) -> HeaderMap {
         HeaderMap::from_iter([(LOCATION, HeaderValue::from_bytes(value).unwrap())])
+    }
+
+    #[test]
+    fn a_header_of_the_caller_is_forwarded_only_if_it_is_utf_8() {
+        let select = |value: &[u8]| passing_location().select_caller_headers(&location(value));
+
+        assert_eq!(select("/José".as_bytes()).unwrap().0["location"], "/José");
+        assert_eq!(select(b"/Jos\xe9").unwrap_err().code, "bad_request");
     }
 
     #[test]

@@ -315,7 +315,6 @@ impl<H: StateHandler> StatefulConsumer<H> {
 
     /// Starts the node in the crate's simulation, whose bus has a model of JetStream.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
     pub async fn start_in(self, ring: &crate::testing::TestRing, name: &str) -> Result<Ring, ConsumerError> {
         let Stateful { handler, settings } = self.stateful;
         super::in_memory::start_consuming(&settings, Arc::new(handler), self.stream, ring, name.into()).await

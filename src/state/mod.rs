@@ -66,9 +66,6 @@ mod watch;
 
 pub use api::handler::StateHandler;
 pub use api::turn::Turn;
-#[cfg(all(feature = "cli", feature = "guard-switches"))]
-#[doc(hidden)]
-pub use backup::simulated::SimulatedBackup;
 pub use builder::{Stateful, StatefulConsumer};
 pub use data::replies::request_id;
 pub use jobs::api::{JobAttempt, JobError, JobResult, NewJob, PendingJob};
@@ -104,3 +101,10 @@ pub(crate) use self::{
     watch::event::SharedEvent,
     watch::wire::aligned_delay,
 };
+
+/// Exported as `internals::state`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    #[cfg(all(feature = "cli", feature = "guard-switches"))]
+    pub use super::backup::simulated::SimulatedBackup;
+}

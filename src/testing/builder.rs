@@ -132,9 +132,9 @@ impl TestRingBuilder {
     }
 
     /// Sets an observer of all externally visible events. There is none by default.
-    #[doc(hidden)]
     #[must_use]
-    pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = Some(observer);
         self
     }
@@ -236,17 +236,17 @@ impl TestNode {
 
     /// Runs the node on a machine that booted when [`TestRing::elapsed`] was `at`, and whose wall clock is ahead by
     /// `wall_clock_error_ms`. A restart with another `at` is a reboot.
-    #[doc(hidden)]
     #[must_use]
-    pub fn boot(mut self, at: Duration, wall_clock_error_ms: i64) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn boot(mut self, at: Duration, wall_clock_error_ms: i64) -> Self {
         self.boot = Some(Boot { at, wall_clock_error_ms });
         self
     }
 
     /// Sets the limits on running and parked requests.
-    #[doc(hidden)]
     #[must_use]
-    pub fn limits(mut self, limits: ServerLimits) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn limits(mut self, limits: ServerLimits) -> Self {
         self.limits = limits;
         self
     }

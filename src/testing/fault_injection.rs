@@ -108,8 +108,8 @@ impl TestRing {
     }
 
     /// Removes a key as expiry would, leaving a delete marker. Returns false if the key does not exist.
-    #[doc(hidden)]
-    pub async fn clean_up(&self, key: &str) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn clean_up(&self, key: &str) -> bool {
         if !matches!(self.store().get(key).await, Ok(Some(entry)) if entry.value.is_some()) {
             return false;
         }
@@ -123,8 +123,8 @@ impl TestRing {
 
     /// Runs the garbage collection that nodes run every few minutes: the coordinator removes the records of stopped
     /// nodes that have not been written for `max_age` (an hour in production). Returns the names of those nodes.
-    #[doc(hidden)]
-    pub async fn collect_garbage(&self, max_age: Duration) -> Vec<NodeName> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn collect_garbage(&self, max_age: Duration) -> Vec<NodeName> {
         let nodes = self.participating_rings();
 
         let stale: Vec<StaleRecords> = nodes.iter().flat_map(|ring| ring.take_stale(max_age)).collect();
@@ -144,8 +144,8 @@ impl TestRing {
 
     /// Returns the keys that an operator's clean-up or expiry may safely remove: those of nodes that left or were
     /// evicted, are not running, own nothing and are not in the plan.
-    #[doc(hidden)]
-    pub async fn stale_keys(&self) -> Vec<String> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn stale_keys(&self) -> Vec<String> {
         let names_in_use = self.names_in_use().await;
         let mut stale = Vec::new();
         for name in self.all_names().into_iter().filter(|name| !names_in_use.contains(name)) {

@@ -165,11 +165,14 @@ mod store_connection;
 pub use builder::{TestNode, TestRingBuilder};
 pub use faults::{FaultKind, StoreFaults};
 pub use link::Link;
-pub use observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
 pub(crate) use ring::PendingNode;
 pub use ring::{TestRing, Unsettled};
 
-#[doc(hidden)]
-pub use crate::rpc::mem::BusFaultCounts;
 #[doc(inline)]
 pub use crate::rpc::mem::{BusFaults, LinkShape};
+
+/// Exported as `internals::testing`.
+#[cfg(feature = "internals")]
+pub(crate) mod for_tests {
+    pub use super::observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
+}

@@ -17,7 +17,6 @@ use crate::rpc::Message;
 use crate::types::{NodeName, PartitionId, Time};
 
 /// Receives a ring's events. Set it with [`super::TestRingBuilder::observer`].
-#[doc(hidden)]
 pub trait Observer: Send + Sync + 'static {
     /// Called for each event as it occurs. `at` is the true time since the ring was built. Must return quickly and must
     /// not call into the ring, which is in the middle of an operation.
@@ -25,7 +24,6 @@ pub trait Observer: Send + Sync + 'static {
 }
 
 /// One process of a node. A restart under the same name is a new process.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeProcess {
     /// The node's name.
@@ -41,7 +39,6 @@ impl fmt::Display for NodeProcess {
 }
 
 /// A compare-and-set write to the store.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct ObservedWrite {
     /// The sequence number among all writes of the ring, from 1, in sending order.
@@ -63,7 +60,6 @@ pub struct ObservedWrite {
 }
 
 /// An observed event.
-#[doc(hidden)]
 #[derive(Debug)]
 pub enum Observed<'a> {
     /// A node sent a write.
@@ -131,7 +127,6 @@ pub enum Observed<'a> {
 }
 
 /// A change in the state of a process.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProcessChange {
     /// The process is about to start.
@@ -151,7 +146,6 @@ pub enum ProcessChange {
 }
 
 /// A change of the store other than a node's compare-and-set.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreChange {
     /// The store lost its latest writes, possibly including acknowledged ones.

@@ -455,8 +455,8 @@ impl TestRing {
     ///
     /// # Errors
     /// See [`TestRing::plain`].
-    #[doc(hidden)]
-    pub async fn plain_message(
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn plain_message(
         &self,
         operation: &str,
         payload: impl Into<Bytes> + Send,
@@ -466,20 +466,20 @@ impl TestRing {
     }
 
     /// Opens a new client connection to the ring's bus.
-    #[doc(hidden)]
-    pub fn bus(&self) -> MemBus {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn bus(&self) -> MemBus {
         observed_bus(&self.env, &self.switch, None, self.env.clock.clone())
     }
 
     /// The switch that connects all of the ring's buses. Use it to drop messages.
-    #[doc(hidden)]
-    pub fn switch(&self) -> &MemSwitch {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn switch(&self) -> &MemSwitch {
         &self.switch
     }
 
     /// The ring's store. Use it to fail writes, stall watches, and simulate rollback or loss.
-    #[doc(hidden)]
-    pub fn store(&self) -> &MemStore {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn store(&self) -> &MemStore {
         &self.env.store
     }
 

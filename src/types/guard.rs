@@ -537,7 +537,7 @@ mod switches {
     }
 
     /// Whether the rule is enforced on this thread.
-    pub fn holds(guard: Guard) -> bool {
+    pub(crate) fn holds(guard: Guard) -> bool {
         DISABLED.get() & bit(guard) == 0
     }
 
@@ -575,9 +575,9 @@ mod switches {
 }
 
 #[cfg(feature = "guard-switches")]
-pub(crate) use switches::all_hold;
+pub use switches::without;
 #[cfg(feature = "guard-switches")]
-pub use switches::{Without, holds, without};
+pub(crate) use switches::{all_hold, holds};
 
 #[cfg(test)]
 mod tests {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use uuid::Uuid;
 
 /// Longest accepted ring or node name, in bytes.
-pub const NAME_MAX_BYTES: usize = 64;
+pub(crate) const NAME_MAX_BYTES: usize = 64;
 
 /// A name that is not valid as a single token of a subject and of a KV key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -338,8 +338,8 @@ impl Epoch {
 
     /// The lowest epoch of a generation. It exceeds all epochs of earlier generations, so versions and tokens are never
     /// reused: each generation has a range of 2^32 epochs. The first generation starts at 1.
-    #[doc(hidden)]
-    pub const fn first_of(generation: Generation) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) const fn first_of(generation: Generation) -> Self {
         Self((generation.0.saturating_sub(1) << 32) + 1)
     }
 
@@ -385,8 +385,7 @@ impl Generation {
     }
 
     /// Whether a generation came before this one.
-    #[doc(hidden)]
-    pub const fn has_former(self) -> bool {
+    pub(crate) const fn has_former(self) -> bool {
         self.0 > 1
     }
 }
@@ -416,8 +415,8 @@ impl Incarnation {
     /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. An
     /// incarnation that inherits replicas also keeps the first half of `id`, the *memory ID*. A memory ID of zero
     /// matches no other incarnation. Earlier releases randomise the whole ID on every start.
-    #[doc(hidden)]
-    pub fn continues(&self, previous: &Self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn continues(&self, previous: &Self) -> bool {
         let memory_id = self.id.as_u64_pair().0;
         let previous_memory_id = previous.id.as_u64_pair().0;
         self == previous || (memory_id == previous_memory_id && memory_id != 0)
@@ -443,8 +442,8 @@ impl Incarnation {
     }
 
     /// Formats the incarnation as one subject token.
-    #[doc(hidden)]
-    pub fn token(&self) -> String {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn token(&self) -> String {
         let mut id = Uuid::encode_buffer();
         [&*self.start.to_string(), "-", self.id.simple().encode_lower(&mut id)].concat()
     }

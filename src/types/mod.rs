@@ -10,8 +10,7 @@ mod compact;
 mod decimal;
 mod error_code;
 mod flow;
-#[doc(hidden)]
-pub mod guard;
+pub(crate) mod guard;
 mod hash;
 mod host_clocks;
 mod ids;
@@ -43,9 +42,9 @@ pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, ResponseTimes, SendWin
 pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
 pub(crate) use host_clocks::HostClocks;
+pub(crate) use ids::NAME_MAX_BYTES;
 pub use ids::{
-    Epoch, FencingToken, Generation, Incarnation, InvalidName, NAME_MAX_BYTES, NodeId, NodeName, PartitionCount,
-    PartitionId, RingName,
+    Epoch, FencingToken, Generation, Incarnation, InvalidName, NodeId, NodeName, PartitionCount, PartitionId, RingName,
 };
 #[cfg(feature = "cli")]
 pub(crate) use json::append_json_field;
@@ -60,11 +59,12 @@ pub use read_from::{ReadFrom, UnknownReadFrom};
 pub use replication::{
     Consistency, Factor, InvalidFactor, OnLoss, ReplicationSettings, UnknownConsistency, UnknownOnLoss,
 };
-pub use request_id::{DedupInfo, InvalidRequestId, REQUEST_ID_MAX_BYTES, RequestId};
-pub use request_totals::RequestTotals;
+pub(crate) use request_id::REQUEST_ID_MAX_BYTES;
+pub use request_id::{DedupInfo, InvalidRequestId, RequestId};
+pub(crate) use request_totals::RequestTotals;
 pub(crate) use request_totals::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS};
 pub(crate) use restart::run_catching_panic;
-pub use service_facts::ServiceFacts;
+pub(crate) use service_facts::ServiceFacts;
 pub(crate) use service_facts::{StateFacts, StoreFacts};
 pub(crate) use striped::Striped;
 pub(crate) use subject::covers;
@@ -75,7 +75,20 @@ pub(crate) use text::nearest_name;
 pub(crate) use text::{
     GET_AND_TOUCH, describe_bytes, describe_json_error, may_write, parse_duration, split_operation, truncate,
 };
-pub use throttle::Throttle;
-pub use time::{BootClock, Clock, ManualClock, Time};
+pub(crate) use throttle::Throttle;
+#[cfg(test)]
+pub(crate) use time::ManualClock;
+pub use time::{BootClock, Clock, Time};
 pub(crate) use timeout::lazy_timeout;
 pub use version::{Version, VersionError};
+
+/// Exported as `internals::types`.
+#[cfg(feature = "internals")]
+#[allow(missing_docs)]
+pub(crate) mod for_tests {
+    pub use super::time::ManualClock;
+
+    pub mod guard {
+        pub use crate::types::guard::{Guard, without};
+    }
+}

@@ -67,8 +67,7 @@ impl Process {
     }
 
     /// A simulated process, which can be frozen and killed.
-    #[doc(hidden)]
-    pub fn simulated() -> Self {
+    pub(crate) fn simulated() -> Self {
         Self { control: Some(Arc::default()) }
     }
 
@@ -89,8 +88,7 @@ impl Process {
     }
 
     /// Spawns the main loop, the task that [`Process::set_wedged`] stops.
-    #[doc(hidden)]
-    pub fn spawn_main<T: Send + 'static>(
+    pub(crate) fn spawn_main<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
@@ -125,8 +123,7 @@ impl Process {
     }
 
     /// Spawns a task on `tracker`.
-    #[doc(hidden)]
-    pub fn spawn_on(&self, tracker: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_on(&self, tracker: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
         match &self.control {
             None => drop(tracker.spawn(work)),
             Some(control) => drop(tracker.spawn(run_controlled(TaskRegistration::new(control), Box::pin(work)))),
@@ -134,34 +131,31 @@ impl Process {
     }
 
     /// Stops polling all tasks, like SIGSTOP. No effect on the real process.
-    #[doc(hidden)]
-    pub fn freeze(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn freeze(&self) {
         self.set_mode(RunMode::Frozen);
     }
 
     /// Ends [`Process::freeze`].
-    #[doc(hidden)]
-    pub fn thaw(&self) {
+    pub(crate) fn thaw(&self) {
         self.set_mode(RunMode::Running);
     }
 
     /// Stops or resumes only the main loop. No effect on the real process.
-    #[doc(hidden)]
-    pub fn set_wedged(&self, wedged: bool) {
+    pub(crate) fn set_wedged(&self, wedged: bool) {
         let Some(control) = &self.control else { return };
         control.state().wedged = wedged;
         control.wake_all();
     }
 
     /// Aborts all current and future tasks, like SIGKILL. No effect on the real process.
-    #[doc(hidden)]
-    pub fn kill(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn kill(&self) {
         self.set_mode(RunMode::Dead);
     }
 
     /// The number of live tasks. Always zero for the real process, which does not count them.
-    #[doc(hidden)]
-    pub fn tasks(&self) -> usize {
+    pub(crate) fn tasks(&self) -> usize {
         self.control.as_ref().map_or(0, |control| control.state().tasks.len())
     }
 

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_128};
 use super::{RandomSource, Time};
 
 /// Maximum length of a user-supplied request ID, in bytes.
-pub const REQUEST_ID_MAX_BYTES: usize = 64;
+pub(crate) const REQUEST_ID_MAX_BYTES: usize = 64;
 
 /// Content up to these lengths is hashed in one call, which costs much less than setting up a streaming hash.
 const SHORT_ID_CONTENT_BYTES: usize = 192;

@@ -8,7 +8,6 @@ pub(crate) const LATENCY_BOUNDS_MICROS: [u64; 15] = [
 pub(crate) const LATENCY_BUCKETS: usize = LATENCY_BOUNDS_MICROS.len() + 1;
 
 /// The requests of clients since the process started.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RequestTotals {
     pub(crate) by_latency: [u64; LATENCY_BUCKETS],

@@ -7,9 +7,8 @@ use parking_lot::Mutex;
 use super::Time;
 
 /// Allows one event per interval, and counts the suppressed ones.
-#[doc(hidden)]
 #[derive(Debug)]
-pub struct Throttle {
+pub(crate) struct Throttle {
     interval: Duration,
     state: Mutex<ThrottleState>,
 }
@@ -22,13 +21,13 @@ struct ThrottleState {
 
 impl Throttle {
     /// Creates a throttle that allows one event per `interval`.
-    pub fn new(interval: Duration) -> Self {
+    pub(crate) fn new(interval: Duration) -> Self {
         Self { interval, state: Mutex::default() }
     }
 
     /// Returns `None` if this event is suppressed. Otherwise returns the number suppressed since the last allowed
     /// event.
-    pub fn pass(&self, now: Time) -> Option<u64> {
+    pub(crate) fn pass(&self, now: Time) -> Option<u64> {
         let mut state = self.state.lock();
         if state.last_allowed_at.is_some_and(|at| now.since(at) < self.interval) {
             state.suppressed += 1;

@@ -74,17 +74,14 @@ impl Sub<Duration> for Time {
 /// ```
 /// use std::time::Duration;
 ///
-/// use nats_ring::types::{Clock, ManualClock, Time};
+/// use nats_ring::types::{BootClock, Clock, Time};
 ///
 /// fn has_expired(clock: &dyn Clock, expires_at: Time) -> bool {
 ///     clock.now() >= expires_at
 /// }
 ///
-/// let clock = ManualClock::default();
-/// let expires_at = clock.now() + Duration::from_secs(60);
-/// assert!(!has_expired(&clock, expires_at));
-/// clock.advance(Duration::from_secs(60));
-/// assert!(has_expired(&clock, expires_at));
+/// let expires_at = BootClock.now() + Duration::from_secs(60);
+/// assert!(!has_expired(&BootClock, expires_at));
 /// ```
 pub trait Clock: Send + Sync + 'static {
     /// The current time, which never decreases.
@@ -149,17 +146,6 @@ impl BootClock {
 }
 
 /// A clock that advances only manually, for tests and simulation.
-///
-/// # Examples
-/// ```
-/// use std::time::Duration;
-///
-/// use nats_ring::types::{Clock, ManualClock, Time};
-///
-/// let clock = ManualClock::default();
-/// clock.advance(Duration::from_secs(3));
-/// assert_eq!(clock.now().since(Time::ZERO), Duration::from_secs(3));
-/// ```
 #[derive(Debug, Default)]
 pub struct ManualClock {
     nanos: AtomicU64,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nats_ring::coord::LeaseState;
+use nats_ring::internals::coord::LeaseState;
 
 use crate::checker::ownership::{Change, Ownership, What};
 use crate::clients::{CACHE_RING, Clients, Endpoints};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::kv::{Entry, Store};
 use futures::StreamExt;
-use nats_ring::coord::{Key, Record};
+use nats_ring::internals::coord::{Key, Record};
 use tokio::task::JoinHandle;
 
 use crate::checker::ownership::{Change, Ownership, What};

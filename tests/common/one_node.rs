@@ -9,11 +9,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use nats_ring::cache::{CacheConfig, CacheService};
-use nats_ring::http::{NodeView, OwnerView, cache_metrics, node_gauges};
+use nats_ring::internals::http::{NodeView, OwnerView, cache_metrics, node_gauges};
+use nats_ring::internals::service::{Gate, Validity};
 use nats_ring::metrics::Metrics;
 use nats_ring::node::{MemberStatus, PartitionState, PartitionStatus, Phase, Status};
 use nats_ring::rpc::{CallError, Caller, Reply};
-use nats_ring::service::{self, Form, Gate, Grant, Service, Validity};
+use nats_ring::service;
+use nats_ring::service::{Form, Grant, Service};
 use nats_ring::types::{
     BootClock, Clock, Epoch, FencingToken, Generation, Incarnation, KeyHash, NodeName, PartitionCount, PartitionId,
     ReplicationSettings, RingName, Time,

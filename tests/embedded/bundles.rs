@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
-use nats_ring::rpc::nats::NatsBus;
-use nats_ring::rpc::{Bus, Message, RequestError, Subscription};
+use nats_ring::internals::rpc::nats::NatsBus;
+use nats_ring::internals::rpc::{Bus, Message, Subscription};
+use nats_ring::rpc::RequestError;
 use tokio::time::timeout;
 
 use crate::common::nats_server::NatsServer;

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::nats_server::NatsServer;
-use nats_ring::rpc::Bus;
-use nats_ring::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
-use nats_ring::rpc::nats::NatsBus;
+use nats_ring::internals::rpc::Bus;
+use nats_ring::internals::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
+use nats_ring::internals::rpc::nats::NatsBus;
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test(flavor = "multi_thread")]

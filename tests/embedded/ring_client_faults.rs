@@ -11,10 +11,11 @@ use async_nats::jetstream;
 use common::eventually::eventually;
 use common::nats_server::NatsServer;
 use common::recorder::{Embedded, Recorder, settled};
-use nats_ring::client::{ClientParts, RingClient};
-use nats_ring::coord::mem::{Faults, MemStore};
-use nats_ring::coord::{Claim, ClaimState, Key, Meta, Record, Revision, Store};
-use nats_ring::rpc::mem::MemSwitch;
+use nats_ring::client::RingClient;
+use nats_ring::internals::client::ClientParts;
+use nats_ring::internals::coord::mem::{Faults, MemStore};
+use nats_ring::internals::coord::{Claim, ClaimState, Key, Meta, Record, Revision, Store};
+use nats_ring::internals::rpc::mem::MemSwitch;
 use nats_ring::types::{
     BootClock, Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, PartitionCount, PartitionId, RandomSource,
     RingName,

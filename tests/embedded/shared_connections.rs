@@ -17,8 +17,8 @@ use common::recorder::settled;
 use nats_ring::Timing;
 use nats_ring::client::RingClient;
 use nats_ring::connect::{ConnectOptions, Connections};
+use nats_ring::internals::rpc::{current_trace, traced};
 use nats_ring::node::{NodeBuilder, NodeError, Queries, Ring};
-use nats_ring::rpc::{current_trace, traced};
 use nats_ring::service::{BoxError, Grant, Release, Request, Service, ServiceError};
 use nats_ring::types::{NodeName, PartitionCount, RingName};
 
@@ -203,7 +203,12 @@ impl Queries for Slow {
         Ok(Bytes::new())
     }
 
-    fn answer_later(&self, _: &Ring, _: &str, _: &nats_ring::rpc::Message) -> Option<nats_ring::node::LaterAnswer> {
+    fn answer_later(
+        &self,
+        _: &Ring,
+        _: &str,
+        _: &nats_ring::internals::rpc::Message,
+    ) -> Option<nats_ring::internals::node::LaterAnswer> {
         self.0.notify_one();
         Some(Box::pin(async {
             // Longer than the rest of the drain.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use nats_ring::coord::{Key, Lease, LeaseState, Record};
+use nats_ring::internals::coord::{Key, Lease, LeaseState, Record};
 use nats_ring::types::NodeName;
 
 use crate::common::cluster::Cluster;

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use nats_ring::coord::ClaimState;
+use nats_ring::internals::coord::ClaimState;
 
 use crate::common::cli::PROGRAM;
 use crate::common::nats_server::NatsServer;

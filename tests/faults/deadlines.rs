@@ -10,8 +10,8 @@ use hyper::Method;
 use nats_ring::RingClient;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::connect::{ConnectOptions, Connection};
-use nats_ring::rpc::nats::NatsBus;
-use nats_ring::rpc::{Bus, WRITE_TIMEOUT};
+use nats_ring::internals::rpc::nats::NatsBus;
+use nats_ring::internals::rpc::{Bus, WRITE_TIMEOUT};
 use nats_ring::types::{KeyHash, PartitionCount, RingName};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -237,7 +237,7 @@ async fn a_bus_without_a_listener_bounds_the_age_of_plain_requests() {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.port()).await;
     let bus = NatsBus::new(Connection::open(&ConnectOptions::new([proxy.url()])).await.unwrap());
-    let mut requests = bus.listen("ring.set", Some(nats_ring::rpc::subject::QUEUE), 8).await.unwrap();
+    let mut requests = bus.listen("ring.set", Some(nats_ring::internals::rpc::subject::QUEUE), 8).await.unwrap();
     bus.flush().await.unwrap();
     let client = async_nats::connect(server.url()).await.unwrap();
 

@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use nats_ring::coord::{ClaimState, Key, Record};
+use nats_ring::internals::coord::{ClaimState, Key, Record};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use nats_ring::rpc::envelope::{CallHead, seal};
+use nats_ring::internals::rpc::envelope::{CallHead, seal};
 use nats_ring::types::{Epoch, PartitionId};
 use tokio::task::JoinHandle;
 

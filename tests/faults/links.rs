@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::TryStreamExt;
 use futures::future::join_all;
-use nats_ring::coord::LeaseState;
+use nats_ring::internals::coord::LeaseState;
 use tokio::task::JoinHandle;
 
 use crate::common::http::Http;

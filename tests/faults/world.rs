@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
-use nats_ring::coord::{Claim, Key, Lease, Meta, Record};
+use nats_ring::internals::coord::{Claim, Key, Lease, Meta, Record};
 use nats_ring::types::{KeyHash, PartitionCount};
 use serde_json::{Value, json};
 

@@ -14,7 +14,7 @@ use nats_ring::cache::{
     BackingStore, CacheClient, CacheConfig, CacheService, ContentType, Limits, Loader, NewEntry, Version, WriteError,
     WriteFence, Writer, Written,
 };
-use nats_ring::rpc::Bus;
+use nats_ring::internals::rpc::Bus;
 use nats_ring::service::BoxError;
 use nats_ring::testing::TestRing;
 use nats_ring::types::{Consistency, NodeName, PartitionId};

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
+use nats_ring::internals::rpc::server::ServerLimits;
 use nats_ring::node::WeakRing;
-use nats_ring::rpc::server::ServerLimits;
 use nats_ring::testing::{TestNode, TestRing};
 use nats_ring::{BoxError, Bytes, Chunks, Grant, Request, Service, ServiceError, async_trait};
 use tokio::time::sleep;

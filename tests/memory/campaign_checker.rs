@@ -1,7 +1,7 @@
 //! Tests of the history checker. It must accept every history that a correct register or owner can produce, however
 //! operations overlap, and reject impossible ones.
 
-use nats_ring::coord::{Claim, ClaimState, Lease, LeaseState};
+use nats_ring::internals::coord::{Claim, ClaimState, Lease, LeaseState};
 use nats_ring::types::{Epoch, FencingToken, Generation, Incarnation, NodeId, NodeName};
 use proptest::prelude::*;
 use uuid::Uuid;

@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::coord::{Key, Record};
+use nats_ring::internals::coord::{Key, Record};
+use nats_ring::internals::testing::{Observed, Observer};
 use nats_ring::node::{Event, RejoinSettings, Ring};
-use nats_ring::testing::{Observed, Observer, StoreFaults, TestRing, TestRingBuilder};
+use nats_ring::testing::{StoreFaults, TestRing, TestRingBuilder};
 use nats_ring::types::{Consistency, Generation};
 use nats_ring::{BoxError, Bytes, Grant, NodeName, PartitionId, Release, Request, Service, ServiceError, async_trait};
 use tokio::sync::broadcast::Receiver;

@@ -9,11 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nats_ring::Ring;
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, ContentType, Limits, NewEntry};
-use nats_ring::testing::{Observed, Observer, TestRing};
+use nats_ring::internals::coord::Store;
+use nats_ring::internals::testing::{Observed, Observer};
+use nats_ring::testing::TestRing;
 use nats_ring::types::{Consistency, NodeName, PartitionId, RingName};
-use nats_ring::{Ring, coord};
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const PARTITIONS: u16 = 12;
@@ -196,7 +198,7 @@ async fn write_takes_two_messages_per_follower_at_every_consistency_level() {
 async fn planned_move_takes_one_compare_and_set_to_a_follower_and_two_to_another_node() {
     let (ring, counter, node) = ring_of(4).await;
     let partition = PartitionId::new(3);
-    let store: Arc<dyn coord::Store> = Arc::new(ring.store().clone());
+    let store: Arc<dyn Store> = Arc::new(ring.store().clone());
     let admin = Admin::over(RingName::new("test").unwrap(), store, Arc::new(ring.bus())).await.unwrap();
     let copies = node.replicas(partition);
     let without = ring.nodes().into_iter().find(|node| !copies.contains(node)).unwrap();

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, StreamExt};
+use nats_ring::internals::rpc::Bus;
 use nats_ring::node::RejoinSettings;
-use nats_ring::rpc::Bus;
 use nats_ring::service::NotCommitted;
 use nats_ring::testing::TestRing;
 use nats_ring::{Bytes, Grant};

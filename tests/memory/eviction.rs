@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::testing::{Observed, Observer, TestRing};
+use nats_ring::internals::testing::{Observed, Observer};
+use nats_ring::testing::TestRing;
 use nats_ring::types::{NodeName, ReadFrom};
 
 const LIMITS: Limits = Limits { max_value_bytes: 64 * 1024 };

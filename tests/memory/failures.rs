@@ -7,9 +7,9 @@ use crate::recording_service;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nats_ring::internals::types::guard::{Guard, without};
 use nats_ring::ring::Timing;
 use nats_ring::testing::TestRing;
-use nats_ring::types::guard::{Guard, without};
 use recording_service::{Counter, History};
 
 const MILLI: Duration = Duration::from_millis(1);

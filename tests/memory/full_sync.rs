@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::internals::testing::{Observed, Observer};
 use nats_ring::node::{Event, FullSyncLimits, LearnerStatus, LossWaitKind, Ring};
-use nats_ring::testing::{Observed, Observer, TestRing};
+use nats_ring::testing::TestRing;
 use nats_ring::{
     BoxError, Bytes, Chunks, Grant, NodeName, PartitionId, Release, Request, Service, ServiceError, async_trait,
 };

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::health::{Alert, AlertKind, Usage};
+use nats_ring::health::{Alert, AlertKind};
+use nats_ring::internals::health::Usage;
 use nats_ring::node::FullSyncLimits;
 use nats_ring::testing::{TestNode, TestRing};
 use nats_ring::types::ReadFrom;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nats_ring::cache::{
     CacheClient, CacheConfig, CacheService, Condition, ContentType, Limits, LockError, LockGuard, LockOptions, NewEntry,
 };
-use nats_ring::rpc::mem::BusFaults;
+use nats_ring::internals::rpc::mem::BusFaults;
 use nats_ring::testing::TestRing;
 use nats_ring::types::{Consistency, NodeName};
 

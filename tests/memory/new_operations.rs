@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nats_ring::rpc::Bus;
+use nats_ring::internals::rpc::Bus;
 use nats_ring::testing::TestRing;
 use nats_ring::{Bytes, Grant, Request, Service, ServiceError, async_trait};
 use serde_json::Value;

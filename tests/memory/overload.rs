@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheConfig, CacheService};
-use nats_ring::testing::{Observed, Observer, TestNode, TestRing};
+use nats_ring::internals::testing::{Observed, Observer};
+use nats_ring::testing::{TestNode, TestRing};
 
 const NODES: usize = 6;
 const PARTITIONS: u16 = 512;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::client::ClientParts;
+use nats_ring::internals::client::ClientParts;
 use nats_ring::testing::{Link, TestRing};
 use nats_ring::types::{Consistency, ReadFrom};
 use nats_ring::{Bytes, Caller, NodeName, RingClient, RingName};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nats_ring::admin::Admin;
-use nats_ring::coord::{Key, Store};
+use nats_ring::internals::coord::{Key, Store};
 use nats_ring::node::{MetaError, RejoinSettings};
 use nats_ring::testing::TestRing;
 use nats_ring::types::KeyHash;

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheConfig, CacheService};
+use nats_ring::internals::testing::{Observed, Observer};
 use nats_ring::node::{PartitionState, Ring};
-use nats_ring::testing::{LinkShape, Observed, Observer, TestRing, TestRingBuilder};
+use nats_ring::testing::{LinkShape, TestRing, TestRingBuilder};
 use nats_ring::{NodeName, PartitionId};
 
 const LEASE: Duration = Duration::from_secs(3);

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::Bytes;
-use nats_ring::testing::{BusFaults, FaultKind, Link, Observed, Observer, StoreFaults, TestRing, TestRingBuilder};
+use nats_ring::internals::testing::{Observed, Observer};
+use nats_ring::testing::{BusFaults, FaultKind, Link, StoreFaults, TestRing, TestRingBuilder};
 use nats_ring::types::NodeName;
 use recording_service::{Counter, History};
 

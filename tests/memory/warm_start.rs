@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits, Version};
-use nats_ring::coord::{Key, MemberState, OnLoss, Record, Revision, RingConfig, Store};
+use nats_ring::internals::coord::{Key, MemberState, Record, Revision, RingConfig, Store};
+use nats_ring::internals::rpc::Bus;
 use nats_ring::node::RejoinSettings;
-use nats_ring::rpc::Bus;
 use nats_ring::testing::TestRing;
 use nats_ring::types::Consistency;
+use nats_ring::types::OnLoss;
 use nats_ring::{Bytes, NodeName};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use futures::{FutureExt, StreamExt};
 use nats_ring::cache::{
     CacheClient, CacheConfig, CacheService, Condition, EntryEvent, EntryWatch, Limits, Selection, WatchFilter,
 };
-use nats_ring::rpc::Bus;
+use nats_ring::internals::rpc::Bus;
 use nats_ring::testing::TestRing;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

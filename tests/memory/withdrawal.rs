@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::health::Usage;
+use nats_ring::internals::health::Usage;
 use nats_ring::node::{NodeError, Phase, Ring};
 use nats_ring::testing::TestRing;
 use nats_ring::{

@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use nats_ring::Service;
 use nats_ring::cache::{CacheConfig, CacheService};
-use nats_ring::types::ManualClock;
+use nats_ring::internals::types::ManualClock;
 
 use campaign::campaign;
 use database::Engine;

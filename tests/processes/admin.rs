@@ -14,12 +14,13 @@ use common::node::NodeProcess;
 use common::recorder::{Embedded, Recorder};
 use futures::StreamExt;
 use nats_ring::admin::{Admin, AdminError, DrainOptions, DrainStep, NodeState, Overview, PartitionMove, RingEvent};
-use nats_ring::coord::Store;
 use nats_ring::coord::nats::NatsStore;
+use nats_ring::internals::coord::Store;
+use nats_ring::internals::rpc::Bus;
+use nats_ring::internals::rpc::nats::NatsBus;
 use nats_ring::node::Ring;
 use nats_ring::ring::Timing;
-use nats_ring::rpc::nats::NatsBus;
-use nats_ring::rpc::{Bus, RequestError};
+use nats_ring::rpc::RequestError;
 use nats_ring::types::{NodeName, PartitionId, RingName};
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use nats_ring::config::{Config, ConfigError, LogFormat, NatsLogin, SettingSources};
+use nats_ring::internals::config::{Config, ConfigError, LogFormat, NatsLogin, SettingSources};
 use nats_ring::types::KeyHash;
 use tempfile::TempDir;
 

@@ -113,7 +113,7 @@ fn each_setting_is_shown_with_its_source_and_secrets_are_masked() {
 /// Fails if a flag is not a key of the settings file, or if its help names a default that is not the real one.
 #[test]
 fn the_defaults_shown_are_the_real_ones_and_every_setting_is_a_key_of_the_file() {
-    use nats_ring::config::{Config, SettingSources};
+    use nats_ring::internals::config::{Config, SettingSources};
 
     let home = Home::new();
     let shown = home.settings(&[], &[]);

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nats_ring::coord::mem::MemStore;
-use nats_ring::coord::{
+use nats_ring::internals::coord::mem::MemStore;
+use nats_ring::internals::coord::{
     Claim, ClaimState, Key, Lease, LeaseState, Member, MemberFacts, MemberState, Meta, PlanMember, PlanRecord, Record,
     RecordEvent, RecordWatcher, Revision, Store, WatchScope,
 };
-use nats_ring::rpc::drain::{DrainAnswer, DrainRequest};
-use nats_ring::rpc::envelope::{
+use nats_ring::internals::rpc::drain::{DrainAnswer, DrainRequest};
+use nats_ring::internals::rpc::envelope::{
     CallHead, ChunkHead, DedupHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, Verdict, open, seal,
 };
 use nats_ring::types::{Generation, Incarnation, KeyHash};

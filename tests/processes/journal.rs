@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use nats_ring::journal::{Journal, JournalQuery};
+use nats_ring::internals::journal::Journal;
+use nats_ring::journal::JournalQuery;
 use serde_json::{Value, json};
 
 use crate::common::cli::PROGRAM;

@@ -17,7 +17,7 @@ use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::client::RingClient;
 use nats_ring::connect::{ConnectOptions, Connection, Credentials};
 use nats_ring::coord::nats::NatsStore;
-use nats_ring::coord::{Revision, Store, WatchItem, WatchScope};
+use nats_ring::internals::coord::{Revision, Store, WatchItem, WatchScope};
 use nats_ring::types::{NodeName, RingName};
 use serde_json::{Value, json};
 

@@ -19,7 +19,7 @@ use eventually::eventually;
 use futures::StreamExt;
 use nats_ring::connect::Connection;
 use nats_ring::coord::nats::NatsStore;
-use nats_ring::coord::{Key, Record, Store, WatchItem, WatchScope};
+use nats_ring::internals::coord::{Key, Record, Store, WatchItem, WatchScope};
 use nats_ring::types::RingName;
 use node::NodeProcess;
 #[cfg(target_os = "linux")]

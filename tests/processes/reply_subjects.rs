@@ -7,7 +7,7 @@ use async_nats::{Client, ConnectOptions};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use futures::StreamExt;
-use nats_ring::coord::Lease;
+use nats_ring::internals::coord::Lease;
 use serde_json::{Value, json};
 
 use crate::common::cluster::Cluster;

@@ -10,13 +10,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use nats_ring::async_trait;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Condition, ContentType, Limits, NewEntry};
-use nats_ring::coord::{Key, Record};
-use nats_ring::rpc::envelope::{CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, Verdict, open};
-use nats_ring::rpc::{CallError, Caller, Reply};
-use nats_ring::service::{Form, Gate, Grant, Request, Service, Validity};
-use nats_ring::types::{
-    Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeName, PartitionId, Time, Version,
+use nats_ring::internals::coord::{Key, Record};
+use nats_ring::internals::rpc::envelope::{
+    CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, Verdict, open,
 };
+use nats_ring::internals::service::{Gate, Validity};
+use nats_ring::internals::types::ManualClock;
+use nats_ring::rpc::{CallError, Caller, Reply};
+use nats_ring::service::{Form, Grant, Request, Service};
+use nats_ring::types::{Clock, Epoch, FencingToken, Generation, Incarnation, NodeName, PartitionId, Time, Version};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use uuid::Uuid;

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nats_ring::rpc::Message;
-use nats_ring::testing::NodeProcess;
+use nats_ring::internals::rpc::Message;
+use nats_ring::internals::testing::NodeProcess;
 
 use crate::generator::Scenario;
 use crate::ways::WAYS;

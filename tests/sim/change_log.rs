@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use nats_ring::replica::ReplicatedChange;
+use nats_ring::service::ReplicatedChange;
 use nats_ring::service::{ChangeLog, Grant, NotCommitted, ReplicationState};
 use nats_ring::types::Version;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nats_ring::coord::{Claim, ClaimState, Key, PlanRecord, Record, RingConfig, Store};
+use nats_ring::internals::coord::{Claim, ClaimState, Key, PlanRecord, Record, RingConfig, Store};
 use nats_ring::types::{Consistency, NodeId, NodeName, PartitionId};
 
 use crate::change_log::expires;

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
-use nats_ring::types::guard::{Guard, without};
+use nats_ring::internals::types::guard::{Guard, without};
 
 use crate::generator::Scenario;
 use crate::run::run_seed;

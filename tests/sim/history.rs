@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use nats_ring::cache::Version;
+use nats_ring::internals::testing::{Observed, Observer};
 use nats_ring::service::Release;
-use nats_ring::testing::{Observed, Observer};
 use nats_ring::types::{Clock, Consistency, Epoch, FencingToken, Generation, PartitionId, Time};
 use tokio::sync::Notify;
 

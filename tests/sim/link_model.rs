@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use nats_ring::rpc::mem::MemSwitch;
-use nats_ring::rpc::{Bus, Message};
+use nats_ring::internals::rpc::mem::MemSwitch;
+use nats_ring::internals::rpc::{Bus, Message};
 use nats_ring::testing::LinkShape;
 
 /// Sends messages of these sizes to different subjects. Returns the index and millisecond of each arrival.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use nats_ring::cache::{CacheClient, Limits, NOT_ENOUGH_REPLICAS, Selection, Version};
+use nats_ring::cache::{CacheClient, Limits, Selection, Version};
+use nats_ring::internals::service::NOT_ENOUGH_REPLICAS;
 use nats_ring::node::Ring;
 use nats_ring::rpc::{CallError, Caller, Reply};
 use nats_ring::service::ServiceError;

@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nats_ring::internals::testing::Observer;
+use nats_ring::internals::types::guard::Guard;
 use nats_ring::node::RejoinSettings;
-use nats_ring::testing::{Observer, TestRing};
-use nats_ring::types::guard::Guard;
+use nats_ring::testing::TestRing;
 use nats_ring::types::{KeyHash, PartitionCount, PartitionId};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::ops::Range;
 
-use nats_ring::types::guard::{Guard, without};
+use nats_ring::internals::types::guard::{Guard, without};
 
 /// How many seeds are tried, from the recorded one on, if a change of timing has made that one pass.
 const GUARD_SEEDS_MAX: u64 = 100;

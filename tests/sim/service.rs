@@ -8,12 +8,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use nats_ring::cache::CacheService;
 use nats_ring::health::Vitals;
-use nats_ring::replica::ReplicatedChange;
+use nats_ring::internals::service::{ExecutedNow, FastPathHooks, UpcomingKey};
+use nats_ring::internals::testing::NodeProcess;
+use nats_ring::service::ReplicatedChange;
 use nats_ring::service::{
-    BoxError, BuiltinHooks, Chunks, CopyChunks, ExecutedNow, FastPathHooks, Grant, JournalBuffer, Memory, Preparation,
-    Release, Request, Service, ServiceError, UpcomingKey,
+    BoxError, BuiltinHooks, Chunks, CopyChunks, Grant, JournalBuffer, Memory, Preparation, Release, Request, Service,
+    ServiceError,
 };
-use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Clock, Consistency, DedupInfo, PartitionId};
 
 use crate::change_log::ObservedLog;

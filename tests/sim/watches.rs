@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::try_join_all;
+use nats_ring::internals::types::guard::Guard;
 use nats_ring::state::{ReplyEvent, StateClient, StateHandler, Stateful, Turn};
 use nats_ring::testing::{LinkShape, TestRing};
-use nats_ring::types::guard::Guard;
 use nats_ring::{BoxError, Bytes, Request, Ring, ServiceError, async_trait};
 
 use crate::seeds;

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, CacheStats};
+use nats_ring::internals::rpc::server::ServerLimits;
+use nats_ring::internals::testing::NodeProcess;
 use nats_ring::node::{NodeError, Ring};
-use nats_ring::rpc::server::ServerLimits;
 use nats_ring::service::Service;
-use nats_ring::testing::{BusFaults, NodeProcess, StoreFaults, TestNode, TestRing};
+use nats_ring::testing::{BusFaults, StoreFaults, TestNode, TestRing};
 use nats_ring::types::{Clock, Consistency, KeyHash, NodeName, PartitionCount, PartitionId, Process, Time};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;

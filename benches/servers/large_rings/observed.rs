@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use nats_ring::connect::Connection;
 use nats_ring::coord::nats::NatsStore;
-use nats_ring::coord::{
+use nats_ring::internals::coord::{
     Claim, ClaimState, Key, PlanRecord, Record, RecordEvent, RecordWatcher, Store, Update, WatchScope, read_meta,
 };
 use nats_ring::types::{NodeName, RingName};

@@ -15,7 +15,7 @@ use crate::service::BoxError;
 use crate::types::RandomSource;
 
 /// Maximum number of keys in one call to a loader.
-pub const MAX_LOADED_AT_ONCE: usize = 100;
+pub(crate) const MAX_LOADED_AT_ONCE: usize = 100;
 
 /// Loads entries that the cache does not have, for example from a database or another service. Implement it to load
 /// many keys with one query; otherwise [`BackingStore::of`] is shorter.

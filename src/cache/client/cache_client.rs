@@ -156,9 +156,9 @@ impl CacheClient {
     }
 
     /// Like `with_near_cache`, with an explicit clock and a process to spawn tasks on. For simulation.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_near_cache_in(
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn with_near_cache_in(
         mut self,
         (max_bytes, max_staleness): (u64, Duration),
         clock: Arc<dyn Clock>,

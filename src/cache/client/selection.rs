@@ -239,8 +239,12 @@ impl CacheClient {
 
     /// Invalidates entries in one partition and returns the invalidation's version. For simulation, and for nodes that
     /// invalidate their own partitions.
-    #[doc(hidden)]
-    pub async fn invalidate_in(&self, partition: PartitionId, selection: &Selection) -> Result<Version, CallError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn invalidate_in(
+        &self,
+        partition: PartitionId,
+        selection: &Selection,
+    ) -> Result<Version, CallError> {
         let commands = std::iter::once((partition.get(), Command::Invalidate(selection.selector())));
         let replies = self.query_partitions(commands).await?;
         let reply = replies.values().next().ok_or_else(|| bad_request("no partition was queried"))?;

@@ -10,9 +10,9 @@ use crate::service::ServiceError;
 use crate::types::{ErrorCode, Version};
 
 /// Error code of a request whose precondition failed. The request was not executed.
-pub const PRECONDITION_FAILED: &str = ErrorCode::PreconditionFailed.as_str();
+pub(crate) const PRECONDITION_FAILED: &str = ErrorCode::PreconditionFailed.as_str();
 /// Maximum number of versions that a precondition may list.
-pub const MAX_VERSIONS: usize = 64;
+pub(crate) const MAX_VERSIONS: usize = 64;
 
 /// Set in the sequence number of every permit and of no entry's version, so that a condition can list either.
 pub(in crate::cache) const PERMIT_BIT: u64 = 1 << 63;

@@ -13,7 +13,7 @@ use super::tags::{self, is_tagged, media_type_of};
 use crate::service::ServiceError;
 
 /// Longest accepted content type, in bytes.
-pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
+pub(crate) const MAX_CONTENT_TYPE_BYTES: usize = 255;
 
 const JSON: &str = "application/json";
 const BINARY: &str = "application/octet-stream";

@@ -6,14 +6,13 @@ use crate::service::ServiceError;
 use crate::types::ErrorCode;
 
 /// Longest accepted key, in bytes.
-pub const MAX_KEY_BYTES: usize = 1024;
+pub(crate) const MAX_KEY_BYTES: usize = 1024;
 /// Longest accepted value in bytes, if the NATS server's `max_payload` allows it.
 pub const MAX_VALUE_BYTES: usize = 768 * 1024;
 /// Maximum number of commands in a JSON batch.
-#[doc(hidden)]
-pub const MAX_BATCH: usize = 10_000;
+pub(crate) const MAX_BATCH: usize = 10_000;
 /// Longest accepted time to live, in seconds: ten years.
-pub const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
+pub(crate) const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
 /// The forms of a TTL, worded to follow "expected".
 pub(in crate::cache) const EXPECTED_TTL: &str = "a number of seconds or a duration such as 90s, 5m or 1h30m";
 
@@ -107,8 +106,7 @@ impl Limits {
 ///
 /// # Errors
 /// `bad_request` if it is empty, `too_large` if it is too long.
-#[doc(hidden)]
-pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
+pub(crate) fn check_key(key: &[u8]) -> Result<(), ServiceError> {
     match key.len() {
         0 => Err(bad_request(format!("field \"key\" is empty; 1 to {MAX_KEY_BYTES} bytes are allowed"))),
         1..=MAX_KEY_BYTES => Ok(()),
@@ -116,16 +114,10 @@ pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
     }
 }
 
-/// Converts a TTL in seconds. Zero means no TTL and returns `None`.
+/// Converts a TTL in seconds that was given in the field, header or parameter (`kind`) called `name`. Zero means no TTL.
 ///
 /// # Errors
 /// `bad_request` if it is negative, NaN or longer than [`MAX_TTL_SECONDS`].
-#[doc(hidden)]
-pub fn ttl_from_seconds(seconds: f64) -> Result<Option<Duration>, ServiceError> {
-    named_ttl_from_seconds("field", "ttl", seconds)
-}
-
-/// Like [`ttl_from_seconds`], for a TTL given in the field, header or parameter (`kind`) called `name`.
 pub(crate) fn named_ttl_from_seconds(kind: &str, name: &str, seconds: f64) -> Result<Option<Duration>, ServiceError> {
     // Also false for NaN.
     if !(0.0..=MAX_TTL_SECONDS as f64).contains(&seconds) {
@@ -166,8 +158,7 @@ pub(in crate::cache) fn duration_seconds(text: &str) -> Option<f64> {
 ///
 /// # Errors
 /// `bad_request` if it is zero or longer than [`MAX_TTL_SECONDS`].
-#[doc(hidden)]
-pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
+pub(crate) fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
     if ttl.is_zero() || ttl > Duration::from_secs(MAX_TTL_SECONDS) {
         let seconds = ttl.as_secs_f64();
         return Err(bad_request(format!(
@@ -212,6 +203,8 @@ mod tests {
 
     #[test]
     fn ttl_accepts_fractions_and_rejects_negative_huge_and_nan() {
+        let ttl_from_seconds = |seconds| named_ttl_from_seconds("field", "ttl", seconds);
+
         assert_eq!(ttl_from_seconds(0.0).unwrap(), None);
         assert_eq!(ttl_from_seconds(-0.0).unwrap(), None);
         assert_eq!(ttl_from_seconds(1.5).unwrap(), Some(Duration::from_millis(1500)));

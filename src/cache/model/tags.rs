@@ -9,9 +9,9 @@ use crate::service::ServiceError;
 /// The ASCII unit separator. It is a control character, so no content type or tag contains it.
 const SEPARATOR: u8 = 0x1f;
 /// Maximum number of tags per entry.
-pub const MAX_TAGS: usize = 16;
+pub(crate) const MAX_TAGS: usize = 16;
 /// Longest tag, in bytes.
-pub const MAX_TAG_BYTES: usize = 128;
+pub(crate) const MAX_TAG_BYTES: usize = 128;
 
 /// Marks entries whose TTL is renewed by reads. As a tag, it needs no field in records, messages or files.
 pub(in crate::cache) const SLIDING: &[u8] = b"ring:sliding";

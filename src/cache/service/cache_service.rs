@@ -125,8 +125,8 @@ impl CacheService {
 
     /// Removes up to `max_entries` expired entries and returns their number. A result of `max_entries` means that more
     /// may remain. Also releases memory that partitions no longer need. Call it periodically.
-    #[doc(hidden)]
-    pub fn sweep(&self, now: Time, max_entries: usize) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn sweep(&self, now: Time, max_entries: usize) -> usize {
         let mut removed = 0;
         loop {
             let limit = max_entries - removed;
@@ -190,15 +190,15 @@ impl CacheService {
     /// Returns the version and value of a local entry, owned or replicated, without counting as a read. For tests that
     /// compare replicas.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn local_entry(&self, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn local_entry(&self, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
         self.store.local_entry(partition, key)
     }
 
     /// Corrupts a local entry by replacing its value, or drops it if `value` is `None`. For tests of replica repair.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn damage(&self, partition: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn damage(&self, partition: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
         self.store.damage(partition, key, value)
     }
 

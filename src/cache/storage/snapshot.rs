@@ -54,9 +54,8 @@ const USE_MARKER_BYTES: usize = 9;
 const WIRE_RECORD_BYTES: usize = 96;
 
 /// Why a snapshot could not be written or was rejected. A rejected snapshot installs nothing.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SnapshotError {
+pub(crate) enum SnapshotError {
     /// An entry is larger than a chunk may be.
     #[error("an entry of {size} bytes does not fit in a snapshot chunk of {limit} bytes")]
     EntryTooLarge {

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use super::replication::FakeChangeLog;
 use super::*;
+use crate::cache::Matching;
+use crate::cache::model::condition::MAX_VERSIONS;
 use crate::cache::protocol::native::encode_command;
-use crate::cache::{MAX_VERSIONS, Matching};
 use crate::types::Consistency;
 
 fn json_of(text: &str) -> Value {

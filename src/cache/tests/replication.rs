@@ -8,10 +8,10 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 
 use super::*;
-use crate::cache::NOT_ENOUGH_REPLICAS;
 use crate::cache::model::consistency::await_replication;
 use crate::cache::protocol::native::encode_command;
 use crate::replica::ReplicatedChange;
+use crate::service::NOT_ENOUGH_REPLICAS;
 use crate::service::{ChangeLog, NotCommitted, Release, ReplicationState};
 use crate::types::{Consistency, Time};
 

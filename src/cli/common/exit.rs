@@ -9,12 +9,10 @@ use crate::consumer::ConsumerError;
 use crate::coord::StoreError;
 use crate::node::{MetaError, NodeError, StartError};
 
-/// The program's exit codes. docs/reference/cli.md lists them with remedies.
+/// The program's exit codes for failures. docs/reference/cli.md lists them with remedies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Code {
-    /// Success.
-    Ok = 0,
+pub(crate) enum Code {
     /// Unexpected internal error.
     Internal = 1,
     /// Invalid flag, environment variable or file.
@@ -49,7 +47,7 @@ pub enum Code {
 
 /// An error that ends the program.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CliError {
+pub(crate) struct CliError {
     /// The exit code.
     pub code: Code,
     /// Human-readable description of the problem and its remedy.
@@ -58,12 +56,12 @@ pub struct CliError {
 
 impl CliError {
     /// Creates an error with this code and message.
-    pub fn new(code: Code, message: impl Into<String>) -> Self {
+    pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 
     /// Creates a `Code::Internal` error for an unexpected cause.
-    pub fn internal(context: &str, error: impl fmt::Display) -> Self {
+    pub(crate) fn internal(context: &str, error: impl fmt::Display) -> Self {
         Self::new(Code::Internal, format!("{context}: {error}; see the log for details"))
     }
 }

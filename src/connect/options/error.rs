@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Oldest supported server version, as (major, minor, patch). In older clusters, compare-and-set was observed to accept
 /// two concurrent writers.
-pub const SERVER_VERSION_MIN: (u64, u64, u64) = (2, 11, 0);
+pub(crate) const SERVER_VERSION_MIN: (u64, u64, u64) = (2, 11, 0);
 
 /// Failure to establish a usable connection.
 ///
@@ -88,7 +88,7 @@ pub enum ConnectError {
         /// The NATS client's error message.
         reason: String,
     },
-    /// The server is older than `SERVER_VERSION_MIN`.
+    /// The server is older than 2.11.0.
     #[error(
         "NATS server {found} is too old: upgrade it to {}.{}.{} or later",
         SERVER_VERSION_MIN.0, SERVER_VERSION_MIN.1, SERVER_VERSION_MIN.2

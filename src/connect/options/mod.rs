@@ -18,7 +18,7 @@ use async_nats::ServerAddr;
 use crate::host::redact;
 use crate::types::Backoff;
 
-pub use error::{ConnectError, SERVER_VERSION_MIN};
+pub use error::ConnectError;
 pub(super) use resolved::ResolvedOptions;
 pub use tls::Tls;
 pub(super) use tls::{is_plain_text, tls_failure};

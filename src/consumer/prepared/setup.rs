@@ -20,19 +20,9 @@ const RELIABLE_MIRRORS_SINCE: ServerVersion = (2, 14, 0);
 
 /// Describes how to partition an existing stream. This is `nats-ring prepare-stream`. A ring consumes any stream
 /// without it; use it only if one node cannot read all messages.
-///
-/// ```no_run
-/// use nats_ring::consumer::StreamSetup;
-///
-/// # async fn example(nats: nats_ring::Connections) -> Result<(), nats_ring::BoxError> {
-/// let plan = StreamSetup::new("ORDERS").subject("orders.{key}").plan(nats.data()).await?;
-/// println!("{:?}", plan.changes());
-/// plan.apply().await?;
-/// # Ok(()) }
-/// ```
 #[derive(Debug, Clone)]
 #[must_use]
-pub struct StreamSetup {
+pub(crate) struct StreamSetup {
     stream: String,
     partitions: Option<PartitionCount>,
     subject: Option<String>,
@@ -41,7 +31,7 @@ pub struct StreamSetup {
 
 /// The changes that prepare a stream. See [`StreamSetup`] for an example.
 #[must_use = "nothing changes until the plan is applied"]
-pub struct StreamPlan {
+pub(crate) struct StreamPlan {
     client: StreamClient,
     stream: String,
     partitions: PartitionCount,
@@ -53,25 +43,25 @@ pub struct StreamPlan {
 
 impl StreamSetup {
     /// Prepares the stream with this name.
-    pub fn new(stream: impl Into<String>) -> Self {
+    pub(crate) fn new(stream: impl Into<String>) -> Self {
         Self { stream: stream.into(), partitions: None, subject: None, mirror: None }
     }
 
     /// Number of partitions, which must equal the ring's. By default, a partitioned stream keeps its number, and any
     /// other gets 64.
-    pub fn partitions(self, partitions: PartitionCount) -> Self {
+    pub(crate) fn partitions(self, partitions: PartitionCount) -> Self {
         Self { partitions: Some(partitions), ..self }
     }
 
     /// The subjects to consume, with `{key}` for the key's token, such as `orders.*.{key}`. Required unless the stream
     /// has a single subject with a single `*`.
-    pub fn subject(self, pattern: impl Into<String>) -> Self {
+    pub(crate) fn subject(self, pattern: impl Into<String>) -> Self {
         Self { subject: Some(pattern.into()), ..self }
     }
 
     /// Leaves the stream's settings unchanged, and creates a partitioned mirror with this name. Required if the stream
     /// has messages or consumers.
-    pub fn into_mirror(self, name: impl Into<String>) -> Self {
+    pub(crate) fn into_mirror(self, name: impl Into<String>) -> Self {
         Self { mirror: Some(name.into()), ..self }
     }
 
@@ -79,7 +69,7 @@ impl StreamSetup {
     ///
     /// # Errors
     /// [`ConsumerError`] if the stream cannot be read, or cannot be prepared as described.
-    pub async fn plan(&self, nats: &Connection) -> Result<StreamPlan, ConsumerError> {
+    pub(crate) async fn plan(&self, nats: &Connection) -> Result<StreamPlan, ConsumerError> {
         let client = StreamClient::new(nats);
         let origin = StreamInfo::fetch(&client, &self.stream).await?;
         let stream = self.mirror.clone().unwrap_or_else(|| self.stream.clone());
@@ -292,22 +282,22 @@ impl StreamPlan {
     }
 
     /// The stream to consume once the plan is applied.
-    pub fn stream(&self) -> &str {
+    pub(crate) fn stream(&self) -> &str {
         &self.stream
     }
 
     /// That stream's number of partitions.
-    pub fn partitions(&self) -> PartitionCount {
+    pub(crate) fn partitions(&self) -> PartitionCount {
         self.partitions
     }
 
     /// One sentence for each change. Empty if the stream is ready.
-    pub fn changes(&self) -> &[String] {
+    pub(crate) fn changes(&self) -> &[String] {
         &self.changes
     }
 
     /// One sentence for each thing that the changes break.
-    pub fn warnings(&self) -> &[String] {
+    pub(crate) fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
@@ -315,7 +305,7 @@ impl StreamPlan {
     ///
     /// # Errors
     /// [`ConsumerError`] if JetStream rejects the changes, or if messages were published before they took effect.
-    pub async fn apply(&self) -> Result<(), ConsumerError> {
+    pub(crate) async fn apply(&self) -> Result<(), ConsumerError> {
         if !self.changes.is_empty() {
             let action = if self.is_new { "CREATE" } else { "UPDATE" };
             self.client.call(&format!("STREAM.{action}.{}", self.stream), self.config.clone()).await?;

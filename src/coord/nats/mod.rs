@@ -14,7 +14,7 @@
 #![allow(clippy::disallowed_methods)] // These timers never decide ownership, and the fake has none.
 
 mod backoff;
-mod bucket;
+pub(super) mod bucket;
 mod capturing_streams;
 mod consumer_limit;
 mod feed;
@@ -23,7 +23,7 @@ mod leader;
 mod listing;
 mod tail;
 mod warnings;
-mod watch;
+pub(super) mod watch;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -50,9 +50,9 @@ use crate::coord::store::{
 };
 use crate::types::RingName;
 
-pub use bucket::bucket_name;
+pub(crate) use bucket::bucket_name;
 pub(crate) use capturing_streams::overlap;
-pub use watch::WatchTuning;
+pub(crate) use watch::WatchTuning;
 
 /// Finds a stream that captures any of `subjects`, which must share their first token. Usable before the store is
 /// opened.
@@ -172,7 +172,8 @@ impl NatsStore {
 
     /// Sets the timing of this store's watches.
     #[must_use]
-    pub fn with_watch_tuning(mut self, tuning: WatchTuning) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn with_watch_tuning(mut self, tuning: WatchTuning) -> Self {
         self.tuning = tuning;
         self
     }

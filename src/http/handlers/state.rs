@@ -65,9 +65,9 @@ impl AppState {
     }
 
     /// Serves `/v1/watch` from this hub.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_watch_hub(self, watch_hub: Arc<WatchHub>) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn with_watch_hub(self, watch_hub: Arc<WatchHub>) -> Self {
         watch_hub.set_near_listener(self.cache.near_listener());
         Self { watch_hub: Some(watch_hub), ..self }
     }

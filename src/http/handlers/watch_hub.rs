@@ -79,7 +79,6 @@ pub(super) struct WatchSubscription {
 }
 
 /// Watches the ring for the clients of one node.
-#[doc(hidden)]
 pub struct WatchHub {
     bus: Arc<dyn Bus>,
     ring: RingName,

@@ -128,7 +128,7 @@ fn partition_body(status: &PartitionStatus) -> PartitionBody<'_> {
 }
 
 /// `{"key","partition","partitions","key_hash","owner","is_local","epoch","in_sync","waits","suspended","node"}`.
-pub fn owner(view: &dyn NodeView, key: &str) -> String {
+pub(crate) fn owner(view: &dyn NodeView, key: &str) -> String {
     let OwnerView { partition, owner, epoch, replicas, waits, suspended } = view.owner(key.as_bytes());
     let node = view.node();
     let is_local = owner.as_ref() == Some(&node);
@@ -152,7 +152,7 @@ pub fn owner(view: &dyn NodeView, key: &str) -> String {
 }
 
 /// `{"cache":{…},"ring":{…},"node":{…},"load":[…]}`.
-pub fn stats(view: &dyn NodeView) -> String {
+pub(crate) fn stats(view: &dyn NodeView) -> String {
     let status = view.status();
     to_json(&StatsBody {
         cache: view.cache_stats(),
@@ -217,7 +217,7 @@ fn move_json(handoff: &MoveStatus) -> Value {
 /// `{"node","phase","suspended","plan_version","replicas","consistency","on_loss","places_kept":[…],"partitions":[…],
 /// "nodes":[…]}`. Each partition is
 /// `{"partition","owner","epoch","state","in_sync","learners","short_of_memory","under_replicated","waits"}`.
-pub fn ring(status: &Status) -> String {
+pub(crate) fn ring(status: &Status) -> String {
     to_json(&RingBody {
         node: &status.node,
         phase: status.phase,

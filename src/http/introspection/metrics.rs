@@ -43,7 +43,6 @@ fn prometheus_text(open_metrics: &str) -> String {
 
 /// Builds the gauges for a scrape from the node's status, its totals of dropped messages and retries, and the cache's
 /// metrics.
-#[doc(hidden)]
 pub fn node_gauges(status: &Status, dropped_messages: u64, retries: u64, cache: Vec<SampledMetric>) -> Gauges {
     Gauges {
         partitions: status.partitions.len(),
@@ -71,7 +70,6 @@ const HELD_ENTRIES_HELP: &str = "Entries on this node, by role: owned partitions
 const HELD_BYTES_HELP: &str = "Memory used by entries in bytes, by role: owned partitions or replicas";
 
 /// Converts cache statistics to metrics.
-#[doc(hidden)]
 pub fn cache_metrics(stats: &CacheStats) -> Vec<SampledMetric> {
     let by_role = |field: fn(&EntryTotals) -> u64| {
         vec![("owned", field(&stats.owned) as f64), ("copied", field(&stats.copied) as f64)]

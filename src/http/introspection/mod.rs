@@ -6,8 +6,7 @@
 //! reports of all nodes for the web UI, and `ring_health` supplies the health verdict.
 
 mod any_service;
-#[doc(hidden)]
-pub mod bodies;
+pub(crate) mod bodies;
 pub mod front;
 mod metrics;
 pub(super) mod overview;

@@ -13,7 +13,6 @@ use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeName, PartitionId, ReadFrom};
 
 /// The owner of a key, as known to this node.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
 pub struct OwnerView {
     /// The key's partition.
@@ -34,45 +33,35 @@ pub struct OwnerView {
 /// the methods are internal to this crate.
 pub trait NodeView: Send + Sync {
     /// This node's name.
-    #[doc(hidden)]
     fn node(&self) -> NodeName;
     /// The status of this node and its view of the ring.
-    #[doc(hidden)]
     fn status(&self) -> Status;
     /// The owner of a key.
-    #[doc(hidden)]
     fn owner(&self, key: &[u8]) -> OwnerView;
     /// Cache statistics.
-    #[doc(hidden)]
     fn cache_stats(&self) -> serde_json::Value;
     /// Whether a loopback request over NATS returns within `timeout`.
-    #[doc(hidden)]
     fn reaches_itself(&self, timeout: Duration) -> BoxFuture<'_, bool>;
     /// Text for Prometheus: see [`Metrics::encode`](crate::metrics::Metrics::encode) and
     /// [`node_gauges`](crate::http::node_gauges).
-    #[doc(hidden)]
     fn metrics_text(&self) -> String;
 
     /// The default read preference at *eventual* consistency.
-    #[doc(hidden)]
     fn reads_from(&self) -> ReadFrom {
         ReadFrom::default()
     }
 
     /// The node itself, which `/v1/overview` and `/v1/history` need.
-    #[doc(hidden)]
     fn ring_handle(&self) -> Option<&Ring> {
         None
     }
 
     /// Alerts and load of all nodes; none by default.
-    #[doc(hidden)]
     fn health(&self) -> Health {
         Health::default()
     }
 
     /// A page of the ring's journal; by default there is none.
-    #[doc(hidden)]
     fn journal<'a>(&'a self, query: &'a JournalQuery) -> BoxFuture<'a, Result<JournalPage, ServiceError>> {
         let _ = query;
         Box::pin(std::future::ready(Err(ServiceError::new(

@@ -14,14 +14,13 @@ use crate::types::{ErrorCode, http_status_of};
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
 /// An HTTP error response.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
-pub struct ApiError {
+pub(crate) struct ApiError {
     status: StatusCode,
     code: String,
     message: String,
-    /// A worker's own `Retry-After`.
-    retry_after: Option<HeaderValue>,
+    /// A worker's own `Retry-After`. It is rare, and boxed so that every `Result` of a handler stays small.
+    retry_after: Option<Box<HeaderValue>>,
     /// Extra top-level fields beside `error`.
     extra_fields: Vec<(&'static str, Value)>,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -73,7 +72,7 @@ impl ApiError {
 
 impl From<ServiceError> for ApiError {
     fn from(error: ServiceError) -> Self {
-        let retry_after = error.retry_after().and_then(|value| value.parse().ok());
+        let retry_after = error.retry_after().and_then(|value| value.parse().ok()).map(Box::new);
         let ServiceError { code, message, .. } = error;
 
         let status = StatusCode::from_u16(http_status_of(&code)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -106,7 +105,7 @@ impl IntoResponse for ApiError {
 
         let is_temporary = matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
 
-        if let Some(value) = self.retry_after.or(is_temporary.then_some(RETRY_AFTER_SECONDS)) {
+        if let Some(value) = self.retry_after.map(|value| *value).or(is_temporary.then_some(RETRY_AFTER_SECONDS)) {
             response.headers_mut().insert(RETRY_AFTER, value);
         }
 

@@ -17,7 +17,7 @@ pub(crate) mod rights;
 pub(crate) mod state_json;
 
 pub(crate) use body::{BodyReader, RequestBody};
-pub use error::ApiError;
+pub(crate) use error::ApiError;
 pub(super) use header_kinds::HeaderKinds;
 pub(super) use invalidation_body::reject_filter_in_body;
 pub use limits::RequestLimits;

@@ -19,11 +19,10 @@ pub(super) use bounds::replica_bounds;
 pub(super) use leave_signal::LeaveSignal;
 pub(super) use panics::{catch_panic, catch_panic_sync, log_panic};
 pub use parts::{FullSyncLimits, InitialRingSettings, LaterAnswer, NodeParts, RejoinSettings, RingShape};
-pub use settings::DEFAULT_LEASE;
 pub(crate) use settings::NodeSettings;
 pub use status::{
-    CatchUpProgress, LearnerStatus, LossWait, LossWaitKind, MemberStatus, MoveStatus, PartitionLearner, PartitionState,
-    PartitionStatus, Phase, ReservationStatus, ShortOfMemory, Status, Suspended,
+    LearnerStatus, LossWait, LossWaitKind, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase,
+    ReservationStatus, ShortOfMemory, Status, Suspended,
 };
 pub(super) use supervisor::Supervisor;
 pub(super) use withdrawal::{Withdrawal, WithdrawalRequest};

@@ -21,7 +21,6 @@ use crate::types::{
 /// The settings and injected dependencies of a node, usually held in a variable named `parts`.
 /// [`NodeBuilder`](crate::node::NodeBuilder) assembles them for a real node, and the test ring for an in-memory one.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct NodeParts {
     /// Name of the ring.
     pub ring: RingName,
@@ -199,7 +198,6 @@ impl NodeParts {
 }
 
 /// The future response to an asynchronous query. See [`Queries::answer_later`](crate::node::Queries::answer_later).
-#[doc(hidden)]
 pub type LaterAnswer = BoxFuture<'static, Result<Bytes, ServiceError>>;
 
 /// A ring's identity and its partitioning of keys, as stored in the `meta` record of its bucket.

@@ -8,7 +8,7 @@ use crate::rpc::server::ServerLimits;
 use crate::types::{KeyHash, PartitionCount};
 
 /// Default duration of a node's lease.
-pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
+const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// The settings that do not depend on how a node is connected. The setters of

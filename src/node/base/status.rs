@@ -7,8 +7,9 @@ use serde::Serialize;
 use crate::rpc::status::{LISTED_MAX, StatusAnswer, WaitingPartition};
 use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings, RingName};
 
-pub use crate::ring::{MemberStatus, MoveStatus, PartitionState, ReservationStatus};
-pub use crate::rpc::status::{CatchUpProgress, LearnerStatus, LossWait, LossWaitKind, PartitionLearner, Suspended};
+pub use crate::ring::status::{MemberStatus, MoveStatus, PartitionState, ReservationStatus};
+use crate::rpc::status::{CatchUpProgress, PartitionLearner};
+pub use crate::rpc::status::{LearnerStatus, LossWait, LossWaitKind, Suspended};
 
 /// A node's lifecycle phase.
 ///
@@ -188,8 +189,8 @@ impl Status {
     }
 
     /// The response to a status request sent to this node.
-    #[doc(hidden)]
-    pub fn answer(&self) -> StatusAnswer {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn answer(&self) -> StatusAnswer {
         let learners = self.partitions.iter().flat_map(|partition| {
             let from = self.node.clone();
             partition.learners.iter().map(move |learner| PartitionLearner {

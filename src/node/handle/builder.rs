@@ -186,7 +186,7 @@ impl NodeBuilder {
         self
     }
 
-    /// The lease duration and other timeouts; by default, those for [`DEFAULT_LEASE`](crate::node::DEFAULT_LEASE).
+    /// The lease duration and other timeouts; by default, those for a lease of 3 s.
     #[must_use]
     pub fn timing(mut self, timing: Timing) -> Self {
         self.settings.timing = timing;

@@ -27,7 +27,8 @@ use crate::health::{
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
 use crate::ring::io::Input;
-use crate::ring::{Event, Machine, MemberStatus};
+use crate::ring::status::MemberStatus;
+use crate::ring::{Event, Machine};
 use crate::rpc::{Bus, Message, subject};
 use crate::types::{NodeName, Time};
 
@@ -68,15 +69,15 @@ impl Ring {
 
     /// Starts health monitoring for an in-memory node, using `meter` to measure resource usage.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn monitor_by(&self, meter: impl FnMut(Time) -> Usage + Send + 'static) {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn monitor_by(&self, meter: impl FnMut(Time) -> Usage + Send + 'static) {
         self.monitor(meter, Some(crate::health::DEGRADED_ABOVE));
     }
 
     /// Makes an in-memory node treat `nodes` as degraded, regardless of their reports.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn treat_as_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn treat_as_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
         if let Some(machine) = self.shared_machine() {
             machine.defer(Input::Degraded(nodes));
         }
@@ -84,8 +85,8 @@ impl Ring {
 
     /// Makes an in-memory node's writes to its log fail, or succeed again.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn set_disk_full(&self, is_full: bool) {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn set_disk_full(&self, is_full: bool) {
         self.inner.persistence_alert.set_disk_full(is_full);
     }
 

@@ -52,28 +52,24 @@ pub trait Queries: Send + Sync + 'static {
     ///
     /// Called only for messages on `<ring>.<query>` itself, so permission to publish on subjects that contain a key
     /// does not grant access to these queries.
-    #[doc(hidden)]
     fn answer_later(&self, _ring: &Ring, _query: &str, _message: &Message) -> Option<LaterAnswer> {
         None
     }
 
     /// Whether [`Queries::answer`] handles the query, which then also works on `<ring>.key.<query>.<key>`. Defaults to
     /// `true`.
-    #[doc(hidden)]
     fn accepts_key(&self, _query: &str) -> bool {
         true
     }
 
     /// Whether a plain NATS client's read asks to be served by the nearest replica, even if that is stale. Defaults to
     /// `false`.
-    #[doc(hidden)]
     fn is_for_nearest(&self, _request: &Request) -> bool {
         false
     }
 
     /// Serves a plain read of another node's key through the near cache, with a staleness bound if the result may be
     /// stale. The default, `None`, sends the read to the owner.
-    #[doc(hidden)]
     fn read_through(&self, _request: &Request) -> Option<ReadThrough> {
         None
     }

@@ -10,7 +10,8 @@ use super::network::NodeNetwork;
 use super::ring::Ring;
 use crate::node::base::{LearnerStatus, LossWait, PartitionStatus, Phase, ShortOfMemory, Status, Suspended};
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
-use crate::ring::{Machine, MemberStatus, Participation, PartitionState, PartitionWait, WaitKind};
+use crate::ring::status::{MemberStatus, PartitionState};
+use crate::ring::{Machine, Participation, PartitionWait, WaitKind};
 use crate::rpc::status::SHUTTING_DOWN;
 use crate::types::CollectByInsertion;
 use crate::types::{Epoch, NodeName, PartitionId, RingName};
@@ -66,8 +67,7 @@ impl Ring {
     }
 
     /// If the partition has no replica that can take over, what it waits for. Otherwise `None`.
-    #[doc(hidden)]
-    pub fn waits(&self, partition: PartitionId) -> Option<LossWait> {
+    pub(crate) fn waits(&self, partition: PartitionId) -> Option<LossWait> {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
         }

@@ -124,8 +124,8 @@ impl Ring {
     /// # Errors
     ///
     /// [`NodeError::Meta`] if the ring was created with different settings, or its bucket cannot be used.
-    #[doc(hidden)]
-    pub async fn start(parts: NodeParts) -> Result<Self, NodeError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) async fn start(parts: NodeParts) -> Result<Self, NodeError> {
         Self::start_with_checkpoints(parts, None, None).await
     }
 
@@ -423,8 +423,8 @@ impl Ring {
     }
 
     /// The partition's owner and epoch.
-    #[doc(hidden)]
-    pub fn route(&self, partition: PartitionId) -> Option<Route> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn route(&self, partition: PartitionId) -> Option<Route> {
         self.inner.router.table().route(partition)
     }
 
@@ -439,8 +439,8 @@ impl Ring {
     }
 
     /// The partitions that other nodes own and of which this node has an in-sync replica, as far as it knows.
-    #[doc(hidden)]
-    pub fn copies_held(&self) -> Vec<PartitionId> {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn copies_held(&self) -> Vec<PartitionId> {
         let machine = self.shared_machine();
         let Some(machine) = machine else { return Vec::new() };
 
@@ -448,8 +448,7 @@ impl Ring {
     }
 
     /// The ring's default read preference at *eventual* consistency.
-    #[doc(hidden)]
-    pub fn reads_from(&self) -> ReadFrom {
+    pub(crate) fn reads_from(&self) -> ReadFrom {
         self.inner.router.table().read_preference()
     }
 
@@ -470,14 +469,13 @@ impl Ring {
     }
 
     /// Messages dropped because a subscription's reader was too slow.
-    #[doc(hidden)]
-    pub fn dropped_messages(&self) -> u64 {
+    pub(crate) fn dropped_messages(&self) -> u64 {
         self.inner.parts.bus.dropped()
     }
 
     /// Number of requests that this node has resent because no response arrived.
-    #[doc(hidden)]
-    pub fn resends(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn resends(&self) -> u64 {
         self.inner.router.resends()
     }
 
@@ -496,8 +494,7 @@ impl Ring {
 
     /// Whether a request from this node to itself over NATS completes in time. This is the only quick way to detect a
     /// half-open connection, which gives neither responses nor errors.
-    #[doc(hidden)]
-    pub async fn reaches_itself(&self, timeout: Duration) -> bool {
+    pub(crate) async fn reaches_itself(&self, timeout: Duration) -> bool {
         let machine = self.shared_machine();
         let Some(me) = machine.and_then(|machine| machine.lock().id()) else { return false };
 

@@ -49,7 +49,7 @@ pub(super) fn members(in_sync: &[usize], pending: Option<&[usize]>, learners: &[
 /// The owner of epoch 2, which has everything up to 1.5.
 pub(super) fn leader(members: &Members) -> Leader {
     let mut log = Log::starting_at(v(1, 0), BOUNDS.log_bytes);
-    (1..=5).for_each(|sequence| log.push(change(1, sequence)));
+    (1..=5).for_each(|sequence| log.push_copy(&change(1, sequence)));
 
     let mut leader = Leader::new(Epoch::new(2), log, BOUNDS);
     leader.forget_absent();

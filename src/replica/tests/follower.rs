@@ -103,21 +103,21 @@ fn a_released_replica_rejects_a_full_sync_from_a_replaced_owner() {
 fn a_log_keeps_the_newest_writes_and_more_only_while_they_are_needed() {
     let weight = change(1, 1).weight();
     let mut log = Log::starting_at(v(1, 0), 2 * weight);
-    (1..=3).for_each(|sequence| log.push(change(1, sequence)));
+    (1..=3).for_each(|sequence| log.push_copy(&change(1, sequence)));
     assert_eq!((log.base(), log.tail(), log.contains(v(1, 0)), log.bytes()), (v(1, 1), v(1, 3), false, 2 * weight));
 
     log.pin(Some(v(1, 1)), 4 * weight);
-    (4..=5).for_each(|sequence| log.push(change(1, sequence)));
+    (4..=5).for_each(|sequence| log.push_copy(&change(1, sequence)));
     assert!(log.contains(v(1, 1)));
 
-    log.push(change(2, 1));
+    log.push_copy(&change(2, 1));
     assert!(!log.contains(v(1, 1)), "a pin retains nothing beyond its bound");
 
     log.pin(None, 0);
     assert_eq!((log.base(), log.bytes()), (v(1, 4), 2 * weight));
 
     let huge = ReplicatedChange { version: v(2, 2), made: Time::ZERO, body: vec![0; 5000].into() };
-    log.push(huge.clone());
+    log.push_copy(&huge);
     assert_eq!(log.after(v(2, 1), 1), Some(vec![huge]), "the newest write is retained, and is sent alone");
     assert_eq!((log.after(v(2, 2), 1), log.after(v(1, 5), 1), log.bytes_after(v(2, 2))), (Some(vec![]), None, Some(0)));
 }

@@ -369,7 +369,7 @@ fn writes_missed_by_a_removed_member_are_retained_until_it_returns_or_the_delay_
 #[test]
 fn retention_for_absent_nodes_can_end_early_and_does_not_affect_commits() {
     let mut log = Log::starting_at(v(1, 0), BOUNDS.log_bytes);
-    (1..=5).for_each(|sequence| log.push(change(1, sequence)));
+    (1..=5).for_each(|sequence| log.push_copy(&change(1, sequence)));
 
     let mut leader = Leader::new(Epoch::new(2), log, BOUNDS);
     leader.due(ms(0));

@@ -15,7 +15,7 @@ use crate::types::{Epoch, Time};
 /// A log with the writes 1.1 to 1.3.
 fn short_log() -> Log {
     let mut log = Log::starting_at(v(1, 0), BOUNDS.log_bytes);
-    (1..=3).for_each(|sequence| log.push(change(1, sequence)));
+    (1..=3).for_each(|sequence| log.push_copy(&change(1, sequence)));
     log
 }
 
@@ -42,13 +42,13 @@ fn handle_with_full_sync(corrupt: impl FnOnce(&mut IncomingSync)) {
 #[test]
 #[should_panic(expected = "the log has no gaps")]
 fn a_skipped_write_is_caught() {
-    short_log().push(change(1, 5));
+    short_log().push_copy(&change(1, 5));
 }
 
 #[test]
 fn nothing_is_validated_while_a_guard_is_disabled() {
     let _off = without(&[Guard::ReplicaPrev]);
-    short_log().push(change(1, 5));
+    short_log().push_copy(&change(1, 5));
 }
 
 #[test]

@@ -64,6 +64,6 @@ mod validate;
 
 pub(crate) use degraded::plan_around_degraded;
 pub use model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput};
-pub use records::{PlanConstraints, Planned, plan_rows};
+pub(crate) use records::{PlanConstraints, Planned, plan_rows};
 pub use solve::plan;
 pub(crate) use substitution::OwnerSubstitution;

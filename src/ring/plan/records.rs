@@ -9,7 +9,7 @@ use crate::types::{Consistency, NodeId, NodeName, PartitionCount, PartitionId, S
 
 /// Constraints on a plan.
 #[derive(Debug, Clone, Copy)]
-pub struct PlanConstraints<'a> {
+pub(crate) struct PlanConstraints<'a> {
     /// The operators' configuration.
     pub config: &'a RingConfig,
     /// The former replica assignments of nodes that may return or have returned.
@@ -18,7 +18,7 @@ pub struct PlanConstraints<'a> {
 
 /// The partition assignments of a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Planned {
+pub(crate) struct Planned {
     /// Each partition's replicas, planned owner first.
     pub rows: Vec<Vec<NodeName>>,
     /// The requested reservations that remain in force.
@@ -34,7 +34,7 @@ pub struct Planned {
 ///
 /// # Errors
 /// [`PlanError`] if the records are inconsistent.
-pub fn plan_rows<'a>(
+pub(crate) fn plan_rows<'a>(
     partitions: PartitionCount,
     members: &[PlanMember],
     claim: impl Fn(PartitionId) -> Option<&'a Claim>,

@@ -14,4 +14,4 @@ pub(super) use link::{LinkDenial, LinkIo};
 pub(super) use link_state::Demand;
 pub(super) use table::PreparedRoute;
 pub(crate) use table::{Loss, LossEnd};
-pub use table::{Route, RouteChanges, RouteTable};
+pub use table::{Route, RouteTable};

@@ -20,7 +20,6 @@ pub(super) const EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 
 /// A request awaiting execution, with its routing data.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Job {
     /// The key's partition.
     pub partition: PartitionId,

@@ -59,17 +59,18 @@ pub(crate) use execution::{BorrowedExecution, Conclusion};
 use execution::{Denial, Execution, KeyPermit, RoutedRequest};
 use forward::{Relays, send_to_owner};
 use held::{HoldOutcome, Obstacle};
-pub use job::Job;
+pub(crate) use job::Job;
 use job::ParkedJob;
 use key_queue::{KeyQueues, QueuedJob, key_timeout};
-pub use notice::{Notice, Notices};
-pub use observer::{RequestObserver, Unobserved};
+pub(crate) use notice::{Notice, Notices};
+pub(crate) use observer::{RequestObserver, Unobserved};
 pub(crate) use operations::{check_offered, own_operations, retryable_if_offered};
 pub(crate) use owner_span::OwnerSpan;
-pub use parts::{ServerLimits, ServerParts};
+pub use parts::ServerLimits;
+pub(crate) use parts::ServerParts;
 use resends::RunningAttempts;
 pub(crate) use response::{LARGE_RESPONSE_BYTES, relayed_response, respond_plain};
-pub use response::{Refusal, ResponseTarget, error_body, plain_message};
+pub(crate) use response::{Refusal, ResponseTarget, error_body, plain_message};
 use waiting::WaitingResponse;
 use wind_down::{PendingCalls, WindDown, begin_wind_down};
 pub(crate) use work_queue::{QueueConsumer, WorkQueue};
@@ -136,7 +137,6 @@ enum DispatchDecision {
 }
 
 /// The server of one incarnation.
-#[doc(hidden)]
 pub struct Server {
     parts: ServerParts,
     slots: Vec<Mutex<RequestSlot>>,

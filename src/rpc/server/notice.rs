@@ -9,7 +9,6 @@ use crate::types::{Epoch, PartitionId};
 
 /// A notification from the server to the node's event loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[doc(hidden)]
 pub enum Notice {
     /// The partition is parked and has no running requests left.
     Idle(PartitionId, Epoch),
@@ -19,7 +18,6 @@ pub enum Notice {
 
 /// Unread notices. A set, so that its size is bounded by the number of partitions.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Notices {
     pending: Mutex<BTreeSet<Notice>>,
     busy: Mutex<BTreeSet<(PartitionId, Epoch)>>,

@@ -6,34 +6,17 @@ use super::response::Refusal;
 use crate::types::{PartitionId, RequestTotals};
 
 /// Observes request outcomes, for metrics.
-///
-/// ```
-/// use std::sync::atomic::{AtomicU64, Ordering};
-/// use std::time::Duration;
-///
-/// use nats_ring::rpc::server::RequestObserver;
-///
-/// struct ErrorCount(AtomicU64);
-///
-/// impl RequestObserver for ErrorCount {
-///     fn answered(&self, _operation: &str, code: &str, _elapsed: Duration) {
-///         self.0.fetch_add(u64::from(code != "ok"), Ordering::Relaxed);
-///     }
-/// }
-/// ```
 pub trait RequestObserver: Send + Sync + 'static {
     /// This node responded to a request, with `ok` or an error code. Called on the hot path. An attempt that was not
     /// executed and that its sender retries is not reported; a node reports its own call when it stops retrying.
     fn answered(&self, operation: &str, code: &str, elapsed: Duration);
 
     /// Like `count` calls of `answered`, for the commands of a batch.
-    #[doc(hidden)]
     fn answered_many(&self, operation: &str, code: &str, elapsed: Duration, count: u64) {
         (0..count).for_each(|_| self.answered(operation, code, elapsed));
     }
 
     /// The requests observed so far, for the node's health reports.
-    #[doc(hidden)]
     fn request_totals(&self) -> RequestTotals {
         RequestTotals::default()
     }
@@ -51,8 +34,7 @@ pub trait RequestObserver: Send + Sync + 'static {
 
 /// An observer that does nothing.
 #[derive(Debug, Clone, Copy, Default)]
-#[doc(hidden)]
-pub struct Unobserved;
+pub(crate) struct Unobserved;
 
 impl RequestObserver for Unobserved {
     fn answered(&self, _: &str, _: &str, _: Duration) {}

@@ -11,7 +11,6 @@ use crate::service::{Gate, Service};
 use crate::types::{Clock, NodeId, PartitionCount, Process};
 
 /// The dependencies of a server.
-#[doc(hidden)]
 pub struct ServerParts {
     /// This node's name and incarnation.
     pub me: NodeId,
@@ -44,14 +43,6 @@ impl ServerParts {
 }
 
 /// The resource limits of a server.
-///
-/// ```
-/// use nats_ring::rpc::server::ServerLimits;
-///
-/// // Reject requests early during a handoff.
-/// let limits = ServerLimits { parked: 16, ..ServerLimits::default() };
-/// assert_eq!(limits.running, 16_384);
-/// ```
 #[derive(Debug, Clone)]
 pub struct ServerLimits {
     /// Maximum number of concurrent executions. Further requests fail as `overloaded`.

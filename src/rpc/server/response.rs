@@ -14,14 +14,6 @@ pub(crate) const LARGE_RESPONSE_BYTES: usize = 4 * 1024;
 pub(super) const LARGE_ROUTED_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// Why a node rejected or failed a request. Passed to [`RequestObserver::refused`](super::RequestObserver::refused).
-///
-/// ```
-/// use nats_ring::rpc::server::Refusal;
-///
-/// let rejection = Refusal::Overloaded("too many requests".to_owned());
-/// assert_eq!(rejection.code(), "overloaded");
-/// assert_eq!(rejection.message(), "too many requests");
-/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
     /// The service rejected the request or failed.
@@ -111,7 +103,6 @@ impl Refusal {
 
 /// The destination of a response.
 #[derive(Debug)]
-#[doc(hidden)]
 pub enum ResponseTarget {
     /// To a task of this process.
     Here(oneshot::Sender<Result<Reply, Refusal>>),
@@ -226,8 +217,7 @@ pub(super) fn native_message(subject: String, me: &NodeId, epoch: Epoch, result:
 
 /// Builds the response to a plain client: the unmodified payload, or `{"error":{…}}` with the micro-service error
 /// headers.
-#[doc(hidden)]
-pub fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message {
+pub(crate) fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message {
     match result {
         Ok(payload) => Message { subject, payload, ..Message::default() },
         Err(rejection) => Message {
@@ -274,8 +264,7 @@ fn error_headers(rejection: &Refusal) -> Headers {
 }
 
 /// `{"error":{"code":…,"message":…}}`.
-#[doc(hidden)]
-pub fn error_body(code: &str, message: &str) -> Bytes {
+pub(crate) fn error_body(code: &str, message: &str) -> Bytes {
     Bytes::from(serde_json::json!({ "error": { "code": code, "message": message } }).to_string())
 }
 

@@ -17,7 +17,7 @@ pub(crate) use span::Span;
 pub use span::record_spans;
 
 /// Name of the header, over HTTP and NATS.
-pub const TRACE_HEADER: &str = "traceparent";
+pub(crate) const TRACE_HEADER: &str = "traceparent";
 /// Maximum length of a propagated `traceparent`. The current format has 55 bytes, but later versions may be longer.
 const TRACEPARENT_MAX_BYTES: usize = 128;
 /// Maximum length of the whole context, including `tracestate` and `baggage`.
@@ -41,15 +41,6 @@ tokio::task_local! {
 
 /// Runs `work` within `trace`, so that the keyed calls it makes propagate the trace. If `trace` is `None` or cannot be
 /// a `traceparent`, `work` runs unchanged.
-///
-/// ```no_run
-/// use nats_ring::rpc::traced;
-///
-/// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
-/// let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned();
-/// let reply = traced(Some(traceparent), async { client.call("user:1", "get", "").await }).await?;
-/// # Ok(()) }
-/// ```
 pub fn traced<F: Future>(trace: Option<String>, work: F) -> impl Future<Output = F::Output> {
     with_trace_context(trace.filter(|text| is_valid_traceparent(text)), work)
 }
@@ -70,12 +61,6 @@ pub(crate) fn in_trace_context<T>(context: &str, work: impl FnOnce() -> T) -> T 
 
 /// Returns the `traceparent` of the current task: the one given to [`traced`] or, in a service's handler, that of the
 /// request.
-///
-/// ```
-/// if let Some(traceparent) = nats_ring::rpc::current_trace() {
-///     println!("handling a request of trace {traceparent}");
-/// }
-/// ```
 pub fn current_trace() -> Option<String> {
     TRACE.try_with(|context| traceparent_of(context).to_owned()).ok()
 }
@@ -124,7 +109,7 @@ impl Span {
 }
 
 /// Returns `text` if it can be a `traceparent`. The header is untrusted and is copied into every subsequent request.
-pub fn parse_traceparent(text: &str) -> Option<String> {
+pub(crate) fn parse_traceparent(text: &str) -> Option<String> {
     is_valid_traceparent(text).then(|| text.to_owned())
 }
 

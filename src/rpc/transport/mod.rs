@@ -7,6 +7,6 @@
 //! - `mem`: the in-memory fake, with injected faults.
 //! - `micro`: responds to `nats micro` discovery requests.
 
-pub mod mem;
-pub mod micro;
-pub mod nats;
+pub(crate) mod mem;
+pub(crate) mod micro;
+pub(crate) mod nats;

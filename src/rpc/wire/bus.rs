@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 pub type Headers = Vec<(String, String)>;
 
 /// Header that marks a message from [`Bus::listen`] as malformed and says why. Such a message must be rejected.
-pub const UNREADABLE_HEADER: &str = "Nats-Ring-Unreadable";
+pub(crate) const UNREADABLE_HEADER: &str = "Nats-Ring-Unreadable";
 
 /// A message, received or to be sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,11 +39,9 @@ pub trait Source: Stream<Item = Message> + Send + Unpin {
     fn let_go(&mut self, extra_messages: u64);
 
     /// Lets the stream yield a bundle of calls as one message, which the reader must split.
-    #[doc(hidden)]
     fn keep_bundles(&mut self) {}
 
     /// For a stream from [`Bus::listen`]: an upper bound on the time since the server received its last message.
-    #[doc(hidden)]
     fn max_age(&self) -> Duration {
         Duration::ZERO
     }
@@ -116,14 +114,12 @@ pub trait Bus: Send + Sync + 'static {
     ) -> Result<Message, RequestError>;
 
     /// Whether enough requests are in flight for `queue_request` to be worth trying.
-    #[doc(hidden)]
     fn is_bundling(&self) -> bool {
         false
     }
 
     /// Queues a request to be sent together with others, in order with those of `request`. Returns `None`, and sends
     /// nothing, if the caller must use `request`.
-    #[doc(hidden)]
     fn queue_request(&self, subject: &str, payload: &[u8]) -> Option<Box<dyn QueuedRequest>> {
         let _ = (subject, payload);
         None
@@ -131,7 +127,6 @@ pub trait Bus: Send + Sync + 'static {
 
     /// Sends a plain client's request to its owner, in order with published messages, and in a bundle if there are
     /// enough others. Returns the wait for the response, which lasts at most `timeout`.
-    #[doc(hidden)]
     async fn forward(&self, subject: String, payload: Bytes, timeout: Duration) -> Result<OwnerResponse, BusError> {
         let _ = (subject, payload, timeout);
         Err(BusError::Client("this bus cannot relay responses".to_owned()))
@@ -151,7 +146,6 @@ pub trait Bus: Send + Sync + 'static {
 
     /// Publishes the response to a request received through [`subscribe`](Bus::subscribe), in order with published
     /// messages. Unlike those, it cannot act as a request or be stored in a stream.
-    #[doc(hidden)]
     fn reply(&self, message: Message) -> BoxFuture<'_, Result<(), BusError>> {
         self.publish(message)
     }
@@ -164,26 +158,22 @@ pub trait Bus: Send + Sync + 'static {
 
     /// Like `answer`, but first waits for room on a saturated link. Returns `None`, and sends nothing, if the response
     /// to a read finds none in time.
-    #[doc(hidden)]
     async fn answer_large(&self, message: Message, _is_read: bool) -> Option<Result<(), BusError>> {
         Some(self.answer(message).await)
     }
 
     /// Like `reply`, with the wait and the result of `answer_large`.
-    #[doc(hidden)]
     async fn reply_to_large_read(&self, message: Message) -> Option<Result<(), BusError>> {
         Some(self.reply(message).await)
     }
 
     /// Whether responses that cannot be dropped are piling up in `answer_large`, so that plain requests must be rejected.
-    #[doc(hidden)]
     fn has_overdue_responses(&self) -> bool {
         false
     }
 
     /// Queues the response to the bundled request with this token, in order with published messages. Returns false if
     /// the caller must publish it instead.
-    #[doc(hidden)]
     fn queue_bundled_response(&self, _inbox: &str, _token: u64, _payload: &[u8]) -> bool {
         false
     }

@@ -26,7 +26,7 @@ pub(crate) const RESPONSES_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// one.
 pub(crate) const RETRY_AGE_HEADER: &str = "Nats-Ring-Retry-Age-Ms";
 /// Default timeout for a read.
-pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default timeout for a write.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -211,7 +211,9 @@ pub struct CallOptions {
 /// One call in a batch.
 ///
 /// ```no_run
-/// use nats_ring::rpc::{OneCall, READ_TIMEOUT, Resend};
+/// use std::time::Duration;
+///
+/// use nats_ring::rpc::{OneCall, Resend};
 /// use nats_ring::{Bytes, Caller};
 ///
 /// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
@@ -222,7 +224,7 @@ pub struct CallOptions {
 ///     payload: Bytes::new(),
 ///     resend: Resend::Read,
 /// };
-/// let results = client.call_many(vec![get("user:1"), get("user:2")], READ_TIMEOUT).await;
+/// let results = client.call_many(vec![get("user:1"), get("user:2")], Duration::from_secs(5)).await;
 /// # Ok(()) }
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -247,11 +249,12 @@ const MAX_CONCURRENT_CALLS: usize = 32;
 /// Accept a `Caller` in code that should work both on a node and in a [`RingClient`](crate::RingClient):
 ///
 /// ```
-/// use nats_ring::rpc::WRITE_TIMEOUT;
+/// use std::time::Duration;
+///
 /// use nats_ring::{Bytes, CallError, Caller};
 ///
 /// async fn increment(caller: &dyn Caller, key: Bytes) -> Result<u64, CallError> {
-///     caller.call(key, "add", Bytes::from("1"), WRITE_TIMEOUT).await?.json()
+///     caller.call(key, "add", Bytes::from("1"), Duration::from_secs(5)).await?.json()
 /// }
 /// ```
 #[async_trait]
@@ -304,13 +307,11 @@ pub trait Caller: Send + Sync + 'static {
     }
 
     /// The `Router` of the node that makes the calls, through which a typed client reaches its own partitions directly.
-    #[doc(hidden)]
     fn local_router(&self) -> Option<&dyn std::any::Any> {
         None
     }
 
     /// Like `local_router`, for a client that is not a node.
-    #[doc(hidden)]
     fn client_router(&self) -> Option<std::sync::Arc<dyn std::any::Any + Send + Sync>> {
         None
     }
@@ -327,7 +328,6 @@ pub trait Caller: Send + Sync + 'static {
 
     /// Like `call_many`, but starts no further call once the responses exceed `max_bytes`. The result of such a call is
     /// `None`, and it had no effect. At least one call gets a result. The default implementation makes all calls.
-    #[doc(hidden)]
     async fn call_many_within(
         &self,
         calls: &[OneCall],

@@ -18,7 +18,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{BinaryError, DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time, append_binary};
 
 /// The format this release writes, and the only one it reads.
-pub const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 
 /// Bytes before the head: the format and the head length.
 const PREFIX_BYTES: usize = 3;

@@ -19,8 +19,8 @@
 pub(super) mod batch;
 mod bus;
 mod call;
-pub mod drain;
-pub mod envelope;
+pub(crate) mod drain;
+pub(crate) mod envelope;
 pub(super) mod link_probe;
 pub(super) mod log_report;
 pub(super) mod memory_report;
@@ -30,16 +30,17 @@ mod rejection;
 mod replica_read;
 pub(crate) mod reply_relay;
 pub(crate) mod reply_subject;
-pub mod status;
-pub mod subject;
+pub(crate) mod status;
+pub(crate) mod subject;
 
 pub(crate) use batch::BATCH_OPERATION;
 pub(super) use bus::OwnerResponse;
-pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
-pub(crate) use call::REQUEST_ID_HEADER;
-pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+pub(crate) use bus::UNREADABLE_HEADER;
+pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Source, Subscription};
+pub use call::{CallError, CallOptions, Caller, OneCall, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use call::{DEADLINE_PASSED, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
+pub(crate) use call::{READ_TIMEOUT, REQUEST_ID_HEADER};
 pub(crate) use rejection::PARTLY_APPLIED;
 #[cfg(feature = "cli")]
-pub(crate) use rejection::{Rejection, StatedVerdict};
+pub(crate) use rejection::Rejection;
 pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaReadReason, ReplicaResponse, stale_seconds, with_stale};

@@ -5,28 +5,16 @@
 
 use std::ops::Range;
 
-#[cfg(feature = "cli")]
-use crate::service::ServiceError;
 use crate::service::error_facts::{
     ErrorFacts, FINAL_SUFFIX, HANDLER_RAN_SUFFIX, RETRY_AFTER_INFIX, SAFE_TO_RETRY_SUFFIX, Verdict,
     WORKER_STATUS_PREFIX, short_range,
 };
 #[cfg(feature = "cli")]
-use crate::types::{ErrorCode, NOT_EXECUTED, OUTCOME_UNKNOWN};
+use crate::types::OUTCOME_UNKNOWN;
 
 /// The verdict and advice for an invalidation that failed on only some partitions.
 pub(crate) const PARTLY_APPLIED: &str =
     "the invalidation may have been applied to some partitions and should be repeated";
-
-/// The extent to which a message says whether the request was executed.
-#[cfg(feature = "cli")]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StatedVerdict {
-    Absent,
-    /// The verdict may be that of a single partition.
-    Unscoped,
-    AllPartitions,
-}
 
 /// The text of a node's error.
 #[derive(Debug, Clone, Copy)]
@@ -62,25 +50,11 @@ impl<'a> Rejection<'a> {
         short_range(self.message.len() - from_value.len(), from_value.find(')')?)
     }
 
-    /// Like [`ServiceError::cause`].
+    /// Whether the message says if the request was executed. Only fit to select the hints to print: the code, not the
+    /// wording, decides whether a retry is safe.
     #[cfg(feature = "cli")]
-    pub(crate) fn cause(self) -> String {
-        let mut error = ServiceError::new(ErrorCode::Internal, self.message);
-        error.facts = self.facts();
-
-        error.cause().to_owned()
-    }
-
-    /// Only fit to select the hints to print. The code, not the wording, decides whether a retry is safe.
-    #[cfg(feature = "cli")]
-    pub(crate) fn verdict(self) -> StatedVerdict {
-        if after_leading(self.message, NOT_EXECUTED).is_some() || self.message.contains("been applied") {
-            StatedVerdict::AllPartitions
-        } else if has_verdict(self.message) {
-            StatedVerdict::Unscoped
-        } else {
-            StatedVerdict::Absent
-        }
+    pub(crate) fn has_verdict(self) -> bool {
+        has_verdict(self.message)
     }
 
     /// Whether the message says what to do next.

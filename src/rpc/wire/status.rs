@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{NodeName, PartitionId, RingName, SharedSort};
 
 /// Maximum number of learners, and of waiting partitions, that are listed individually.
-#[doc(hidden)]
-pub const LISTED_MAX: usize = 64;
+pub(crate) const LISTED_MAX: usize = 64;
 /// Starts the `not_ready` reason of a node whose self-probe fails. `nats-ring status` looks for it.
 pub(crate) const UNREACHABLE_PREFIX: &str = "unreachable over NATS: ";
 /// The `not_ready` reason of a node that is about to drain. `nats-ring drain` and `safe-to-stop` look for it.
@@ -75,16 +74,16 @@ pub struct LossWait {
 
 impl LossWait {
     /// A wait that ends with an empty start in `remaining_seconds`.
-    #[doc(hidden)]
-    pub fn until_empty_start(lost: Vec<NodeName>, remaining_seconds: f64) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn until_empty_start(lost: Vec<NodeName>, remaining_seconds: f64) -> Self {
         let hint =
             "the partition then starts empty automatically; run 'nats-ring on-loss wait' to prevent that".to_owned();
         Self { what: LossWaitKind::EmptyStart, lost, remaining_seconds: Some(remaining_seconds), hint }
     }
 
     /// A wait that ends when an operator accepts the loss.
-    #[doc(hidden)]
-    pub fn until_accepted(lost: Vec<NodeName>) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn until_accepted(lost: Vec<NodeName>) -> Self {
         let hint = "start those nodes with their files, or follow the alert unused-files if they run already; if one \
                     has lost its files for good, stop it and run 'nats-ring forget NODE'; only if none of them has \
                     files, run 'nats-ring on-loss accept', which starts the partition empty, and once it is served, \
@@ -147,8 +146,8 @@ pub struct CatchUpProgress {
 
 impl CatchUpProgress {
     /// Aggregates the learners that have not caught up, listing at most `listed_max`.
-    #[doc(hidden)]
-    pub fn of(learners: impl IntoIterator<Item = PartitionLearner>, listed_max: usize) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn of(learners: impl IntoIterator<Item = PartitionLearner>, listed_max: usize) -> Self {
         let mut listed: Vec<PartitionLearner> = learners.into_iter().filter(|entry| !entry.learner.caught_up).collect();
         let mut total = Self { learners: listed.len(), ..Self::default() };
         for PartitionLearner { learner, .. } in &listed {
@@ -165,8 +164,8 @@ impl CatchUpProgress {
     }
 
     /// Merges the reports of several nodes, listing at most `listed_max` learners.
-    #[doc(hidden)]
-    pub fn merge(reports: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn merge(reports: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
         let mut total = Self::default();
         for report in reports {
             total.learners += report.learners;
@@ -196,7 +195,6 @@ fn round_to_tenths(seconds: f64) -> f64 {
 
 /// A node's response to a status request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct StatusAnswer {
     /// The responding node.
     pub node: NodeName,

@@ -8,23 +8,23 @@ const KEY_TOKEN: &str = "key";
 const PARTITION_TOKEN: &str = "p";
 
 /// `<ring>.<operation>`: any node, which forwards to the owner.
-pub fn entry(ring: &RingName, operation: &str) -> String {
+pub(crate) fn entry(ring: &RingName, operation: &str) -> String {
     format!("{ring}.{operation}")
 }
 
 /// `<ring>.key.>`: like [`entry`], but with the key in the subject. A NATS subject mapping can rewrite such a subject
 /// to the partition's subject.
-pub fn keyed(ring: &RingName) -> String {
+pub(crate) fn keyed(ring: &RingName) -> String {
     format!("{ring}.{KEY_TOKEN}.>")
 }
 
 /// `<ring>.key.<operation>.*`, for display. The wildcard represents the key.
-pub fn keyed_operation(ring: &RingName, operation: &str) -> String {
+pub(crate) fn keyed_operation(ring: &RingName, operation: &str) -> String {
     format!("{ring}.{KEY_TOKEN}.{operation}.*")
 }
 
 /// Whether the subject's form requires a key after the operation.
-pub fn wants_key(subject: &str) -> bool {
+pub(crate) fn wants_key(subject: &str) -> bool {
     let Some((_, rest)) = split_first_token(subject) else { return false };
 
     rest.strip_prefix(KEY_TOKEN).is_some_and(|rest| rest.starts_with('.'))
@@ -43,7 +43,7 @@ pub(crate) fn is_plain(subject: &str) -> bool {
 }
 
 /// `<ring>.p.<partition>.>`: the partition's owner. The subject may include the key.
-pub fn partition(ring: &RingName, partition: PartitionId) -> String {
+pub(crate) fn partition(ring: &RingName, partition: PartitionId) -> String {
     format!("{ring}.{PARTITION_TOKEN}.{partition}.>")
 }
 
@@ -53,14 +53,14 @@ pub(crate) fn partition_prefix(ring: &RingName) -> String {
 }
 
 /// Returns a concrete subject that matches a pattern ending in `>`. The substituted token has no meaning.
-pub fn matching_subject(pattern: &str) -> String {
+pub(crate) fn matching_subject(pattern: &str) -> String {
     pattern.replace('>', "nop")
 }
 
 /// The operation and key in the subject of a request from a plain client: any NATS client that does not use this
 /// library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PlainSubject<'a> {
+pub(crate) struct PlainSubject<'a> {
     /// The operation name.
     pub operation: &'a str,
     /// The key, if the subject includes one. It may contain dots.
@@ -69,7 +69,7 @@ pub struct PlainSubject<'a> {
 
 /// Parses `<ring>.<operation>`, `<ring>.key.<operation>.<key>`, `<ring>.p.<partition>.<operation>` and
 /// `<ring>.p.<partition>.<operation>.<key>`. Ring names contain no dots.
-pub fn parse_plain(subject: &str) -> PlainSubject<'_> {
+pub(crate) fn parse_plain(subject: &str) -> PlainSubject<'_> {
     let (_, rest) = split_first_token(subject).unwrap_or(("", subject));
     let rest = match split_first_token(rest) {
         Some((KEY_TOKEN, rest)) => rest,
@@ -84,12 +84,12 @@ pub fn parse_plain(subject: &str) -> PlainSubject<'_> {
 }
 
 /// `<ring>.node.<node>.<incarnation>`: the prefix of all node-to-node subjects. An [`Intent`] token follows it.
-pub fn node(ring: &RingName, id: &NodeId) -> String {
+pub(crate) fn node(ring: &RingName, id: &NodeId) -> String {
     node_with_token(ring, &id.node, &id.incarnation.token())
 }
 
 /// Like `node`, given the incarnation's token.
-pub fn node_with_token(ring: &RingName, node: &NodeName, incarnation: &str) -> String {
+pub(crate) fn node_with_token(ring: &RingName, node: &NodeName, incarnation: &str) -> String {
     [ring.as_str(), ".node.", node.as_str(), ".", incarnation].concat()
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn all(ring: &RingName, operations: &[&str]) -> Vec<String> {
 }
 
 /// The last token of a subject.
-pub fn last_token(subject: &str) -> &str {
+pub(crate) fn last_token(subject: &str) -> &str {
     subject.bytes().rposition(|byte| byte == b'.').map_or(subject, |dot| &subject[dot + 1..])
 }
 

@@ -98,7 +98,7 @@ pub(super) async fn call(
     }
 
     let label = BodyLabel::of_http(&headers);
-    let headers = state.service.passthrough.select_caller_headers(&headers);
+    let headers = state.service.passthrough.select_caller_headers(&headers)?;
     let call = HttpCall { key: &key, operation, label, headers, body: body.bytes.clone() };
     let CallResponse { head, body } = call.send(&state.ring, &state.service).await?;
 

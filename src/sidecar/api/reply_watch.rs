@@ -88,7 +88,8 @@ pub(super) async fn watch(
         Err(error) => return Err(error.into()),
     };
 
-    let mut replies = state.client.subscribe(&key, &state.routed_operation(operation, &headers), body, cursor)?;
+    let routed_operation = state.routed_operation(operation, &headers)?;
+    let mut replies = state.client.subscribe(&key, &routed_operation, body, cursor)?;
 
     // The request counts against the limits of calls until it has a response, so it usually does not wait for the
     // owner. If only the owner lacks the read, a deploy is in progress, and the watch outlasts it.

@@ -77,13 +77,17 @@ impl StatefulState {
     }
 
     /// The operation with the parameter that it needs.
-    pub(super) fn routed_operation<'a>(&self, operation: &'a str, headers: &HeaderMap) -> Cow<'a, str> {
-        let headers = self.passthrough.select_caller_headers(headers);
+    pub(super) fn routed_operation<'a>(
+        &self,
+        operation: &'a str,
+        headers: &HeaderMap,
+    ) -> Result<Cow<'a, str>, ApiError> {
+        let headers = self.passthrough.select_caller_headers(headers)?;
 
         if self.passthrough.has_response_head() || !headers.is_empty() {
-            state::with_headers(operation, &headers).into()
+            Ok(state::with_headers(operation, &headers).into())
         } else {
-            operation.into()
+            Ok(operation.into())
         }
     }
 }
@@ -118,7 +122,7 @@ pub(super) async fn call(
     }
     principal.require_key(&key)?;
 
-    let routed_operation = state.routed_operation(operation, &headers);
+    let routed_operation = state.routed_operation(operation, &headers)?;
     let call = state.ring.call(&key, &routed_operation, body.bytes.clone()).timeout(state.call_timeout);
     let call = match callers_request_id(&uri, &headers, operation, &key)? {
         Some(id) => call.once_as(id),

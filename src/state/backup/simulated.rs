@@ -22,7 +22,6 @@ use crate::types::{KeyHash, PartitionCount};
 const PAGE_BYTES: usize = 1024;
 
 /// An export of a ring that has the default key hash. Its timers count from the import.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct SimulatedBackup {
     summary: FileSummary,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::time::Duration;
 
-use nats_ring::coord::{Claim, ClaimState, Lease, LeaseState};
+use nats_ring::internals::coord::{Claim, ClaimState, Lease, LeaseState};
 use nats_ring::types::{Incarnation, NodeId};
 
 use super::register::Loss;

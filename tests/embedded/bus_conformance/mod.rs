@@ -11,9 +11,10 @@ use bytes::Bytes;
 use common::nats_server::NatsServer;
 use futures::StreamExt;
 use nats_ring::connect::{ConnectOptions, Connection, Connections};
-use nats_ring::rpc::mem::{MemBus, MemSwitch};
-use nats_ring::rpc::nats::NatsBus;
-use nats_ring::rpc::{Bus, BusError, Message, RequestError, Subscription};
+use nats_ring::internals::rpc::mem::{MemBus, MemSwitch};
+use nats_ring::internals::rpc::nats::NatsBus;
+use nats_ring::internals::rpc::{Bus, Message, Subscription};
+use nats_ring::rpc::{BusError, RequestError};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const SHORT: Duration = Duration::from_millis(200);

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use nats_ring::coord::nats::{NatsStore, bucket_name};
-use nats_ring::coord::{Position, Revision, Store, WatchItem, WatchScope};
+use nats_ring::coord::nats::NatsStore;
+use nats_ring::internals::coord::nats::bucket_name;
+use nats_ring::internals::coord::{Position, Revision, Store, WatchItem, WatchScope};
 
 use super::common::nats_server::NatsCluster;
 use super::common::proxy::Link;

@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use async_nats::jetstream::stream::Config;
-use nats_ring::coord::nats::{NatsStore, bucket_name};
-use nats_ring::coord::{Store, WatchScope};
+use nats_ring::coord::nats::NatsStore;
+use nats_ring::internals::coord::nats::bucket_name;
+use nats_ring::internals::coord::{Store, WatchScope};
 
 use super::common::nats_server::{NatsServer, ServerOptions, other_creation_server};
 use super::fixture::*;

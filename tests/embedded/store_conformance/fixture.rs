@@ -7,9 +7,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use nats_ring::connect::Connection;
-use nats_ring::coord::mem::MemStore;
-use nats_ring::coord::nats::{NatsStore, bucket_name};
-use nats_ring::coord::{CasError, Entry, Revision, Store, WatchItem, WatchScope, WatchStream};
+use nats_ring::coord::nats::NatsStore;
+use nats_ring::internals::coord::mem::MemStore;
+use nats_ring::internals::coord::nats::bucket_name;
+use nats_ring::internals::coord::{CasError, Entry, Revision, Store, WatchItem, WatchScope, WatchStream};
 use nats_ring::types::{NodeName, RingName};
 
 use super::common::nats_server::NatsServer;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::Stream;
 use futures::TryStreamExt;
-use nats_ring::coord::nats::{WatchTuning, bucket_name};
-use nats_ring::coord::{Entry, Revision, Store, WatchItem, WatchScope, WatchStream};
+use nats_ring::internals::coord::nats::{WatchTuning, bucket_name};
+use nats_ring::internals::coord::{Entry, Revision, Store, WatchItem, WatchScope, WatchStream};
 
 use super::fixture::*;
 use super::server::{put_in_the_end, until_seen};

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_nats::{Client, Subscriber};
 use futures::{StreamExt, TryStreamExt};
 use nats_ring::connect::{ConnectOptions, Connection};
-use nats_ring::coord::nats::{NatsStore, bucket_name};
-use nats_ring::coord::{Store, WatchItem, WatchScope};
+use nats_ring::coord::nats::NatsStore;
+use nats_ring::internals::coord::nats::bucket_name;
+use nats_ring::internals::coord::{Store, WatchItem, WatchScope};
 
 use super::fixture::*;
 use super::server::until_seen;

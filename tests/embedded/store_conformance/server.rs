@@ -9,8 +9,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use nats_ring::connect::{ConnectOptions, Connection};
-use nats_ring::coord::nats::{NatsStore, WatchTuning, bucket_name};
-use nats_ring::coord::{CasError, Entry, Revision, Store, WatchItem, WatchScope, WatchStream};
+use nats_ring::coord::nats::NatsStore;
+use nats_ring::internals::coord::nats::{WatchTuning, bucket_name};
+use nats_ring::internals::coord::{CasError, Entry, Revision, Store, WatchItem, WatchScope, WatchStream};
 
 use super::common::nats_server::{NatsServer, ServerOptions};
 use super::fixture::*;

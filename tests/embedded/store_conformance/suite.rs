@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use nats_ring::coord::{CasError, Entry, Position, Revision, WatchItem, WatchScope};
+use nats_ring::internals::coord::{CasError, Entry, Position, Revision, WatchItem, WatchScope};
 
 use super::fixture::*;
 

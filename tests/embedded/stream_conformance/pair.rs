@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::StreamExt;
-use nats_ring::rpc::Message;
+use nats_ring::internals::rpc::Message;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::client::RingClient;
-use nats_ring::coord::{Claim, ClaimState, Key, PlanRecord, Record};
+use nats_ring::internals::coord::{Claim, ClaimState, Key, PlanRecord, Record};
 use nats_ring::types::{NodeId, PartitionCount, PartitionId, RingName};
 
 use super::clients::{Front, Interface, Library, Plain};

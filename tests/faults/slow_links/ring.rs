@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use hyper::Method;
-use nats_ring::coord::{Key, Record};
+use nats_ring::internals::coord::{Key, Record};
 use serde_json::Value;
 
 use crate::common::cli::selected_program;

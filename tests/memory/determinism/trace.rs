@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use nats_ring::internals::testing::{Observed, Observer};
 use nats_ring::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
-use nats_ring::testing::{FaultKind, Observed, Observer};
+use nats_ring::testing::FaultKind;
 use nats_ring::types::{Clock, PartitionId, Time};
 
 /// The result of a run.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use nats_ring::ring::plan::{Absent, Candidate, PlanInput};
+use nats_ring::internals::ring::plan::{Absent, Candidate, PlanInput};
 use nats_ring::types::PartitionId;
 
 use super::flow::Network;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use nats_ring::ring::plan::{Absent, Assignment, PlanInput};
+use nats_ring::internals::ring::plan::{Absent, Assignment, PlanInput};
 
 use super::optimum::{self, Places, View};
 

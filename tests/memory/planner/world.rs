@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nats_ring::ring::plan::{Absent, Assignment, Candidate, CurrentRow, PlanInput};
+use nats_ring::internals::ring::plan::{Absent, Assignment, Candidate, CurrentRow, PlanInput};
 use nats_ring::types::{NodeName, PartitionCount, PartitionId};
 
 const NODES_MAX: usize = 12;

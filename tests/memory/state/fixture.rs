@@ -4,13 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
-use nats_ring::health::{Alert, Usage};
+use nats_ring::health::Alert;
+use nats_ring::internals::coord::{Key, Record, Revision, RingConfig, Store};
+use nats_ring::internals::health::Usage;
 use nats_ring::node::RejoinSettings;
-use nats_ring::state::{
-    JobAttempt, JobError, JobResult, NewJob, StateClient, StateHandler, Stateful, Turn, request_id,
-};
+use nats_ring::state::request_id;
+use nats_ring::state::{JobAttempt, JobError, JobResult, NewJob, StateClient, StateHandler, Stateful, Turn};
 use nats_ring::testing::{TestRing, TestRingBuilder};
+use nats_ring::types::OnLoss;
 use nats_ring::types::{Clock, Consistency, Factor, RequestId, Time};
 use nats_ring::{Bytes, CallError, Request, Ring, ServiceError, async_trait};
 use serde::{Deserialize, Serialize};
@@ -160,7 +161,7 @@ impl Scripted {
             at: self.clock.now(),
             sender: turn.sender().map(str::to_owned),
             timer_name: turn.timer_name().map(str::to_owned),
-            trace: nats_ring::rpc::current_trace(),
+            trace: nats_ring::internals::rpc::current_trace(),
         };
 
         self.runs.lock().unwrap().push(run);
@@ -224,7 +225,7 @@ impl StateHandler for Scripted {
             at: self.clock.now(),
             sender: None,
             timer_name: None,
-            trace: nats_ring::rpc::current_trace(),
+            trace: nats_ring::internals::rpc::current_trace(),
         });
 
         for step in 1..=script.steps {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use nats_ring::coord::OnLoss;
-use nats_ring::rpc::Bus;
+use nats_ring::internals::rpc::Bus;
 use nats_ring::types::Consistency;
+use nats_ring::types::OnLoss;
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, MILLISECOND, SECOND, THREE, assert_fails};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use nats_ring::rpc::traced;
+use nats_ring::internals::rpc::traced;
 use nats_ring::state::{EventKind, JobReport, JobStage, ReplyEvent};
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::StreamExt;
 use futures::future::join_all;
-use nats_ring::rpc::{Bus, Message};
+use nats_ring::internals::rpc::{Bus, Message};
 use nats_ring::state::Stateful;
 use nats_ring::types::Consistency;
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! A repeated request ID gets the first outcome, and has no second effect.
 
 use futures::future::join_all;
-use nats_ring::rpc::Bus;
+use nats_ring::internals::rpc::Bus;
 use nats_ring::state::request_id;
 use nats_ring::testing::Link;
 use nats_ring::types::RequestId;

@@ -1,11 +1,11 @@
 //! Sends between keys: their limits, their failures, and what an operator sees. The simulation covers faults.
 
 use futures::future::join_all;
-use nats_ring::coord::OnLoss;
-use nats_ring::rpc::traced;
+use nats_ring::internals::rpc::traced;
 use nats_ring::state::EventKind;
 use nats_ring::testing::Link;
 use nats_ring::types::Consistency;
+use nats_ring::types::OnLoss;
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, SECOND, THREE, assert_fails};

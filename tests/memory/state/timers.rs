@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use nats_ring::rpc::server::ServerLimits;
+use nats_ring::internals::rpc::server::ServerLimits;
 use nats_ring::testing::TestNode;
 use nats_ring::types::{Consistency, Time};
 use serde_json::json;

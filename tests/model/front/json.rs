@@ -5,8 +5,8 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use nats_ring::internals::rpc::{Bus, Headers, Message};
 use nats_ring::node::Queries;
-use nats_ring::rpc::{Bus, Headers, Message};
 use nats_ring::testing::TestRing;
 use serde_json::{Value as Json, json};
 

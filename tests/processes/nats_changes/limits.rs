@@ -67,8 +67,8 @@ async fn values_above_a_lowered_max_payload_are_replicated_handed_off_and_read()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_follows_max_payload_down_and_up_again() {
-    use nats_ring::rpc::nats::NatsBus;
-    use nats_ring::rpc::{Bus, Message};
+    use nats_ring::internals::rpc::nats::NatsBus;
+    use nats_ring::internals::rpc::{Bus, Message};
 
     let original = account("max_payload: 256KB");
     for lowered in [account("max_payload: 64KB"), format!("{original}max_payload: 64KB")] {

@@ -17,9 +17,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use futures::future::join_all;
-use nats_ring::coord::{Key, Record};
+use nats_ring::internals::coord::{Key, Record};
+use nats_ring::internals::types::guard::Guard;
 use nats_ring::testing::TestRing;
-use nats_ring::types::guard::Guard;
 use nats_ring::types::{Consistency, Factor, PartitionId, RandomSource};
 
 use episodes::Faults;

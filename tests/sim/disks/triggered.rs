@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nats_ring::Event;
-use nats_ring::coord::{ClaimState, Key, Record};
+use nats_ring::internals::coord::{ClaimState, Key, Record};
 use nats_ring::types::{NodeId, PartitionId};
 
 use super::files::Damage;

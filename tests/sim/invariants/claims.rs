@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use nats_ring::coord::{Claim, ClaimState};
+use nats_ring::internals::coord::{Claim, ClaimState};
 use nats_ring::types::{Epoch, FencingToken, Generation, NodeId, NodeName, PartitionId};
 use uuid::Uuid;
 

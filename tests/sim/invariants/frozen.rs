@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use nats_ring::testing::{NodeProcess, ProcessChange};
+use nats_ring::internals::testing::{NodeProcess, ProcessChange};
 
 /// Total time during which any process was frozen.
 #[derive(Debug, Default)]

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nats_ring::rpc::Message;
-use nats_ring::rpc::envelope::{CallHead, MAX_HOPS, ReplyHead, open};
-use nats_ring::testing::{NodeProcess, ObservedWrite};
-use nats_ring::types::guard::Guard;
+use nats_ring::internals::rpc::Message;
+use nats_ring::internals::rpc::envelope::{CallHead, MAX_HOPS, ReplyHead, open};
+use nats_ring::internals::testing::{NodeProcess, ObservedWrite};
+use nats_ring::internals::types::guard::Guard;
 use nats_ring::types::{DedupInfo, Epoch, RequestId, Time};
 
 use super::{Broken, HashMap, HashSet, Held, ensure};
@@ -275,7 +275,7 @@ fn is_result(message: &Message) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use nats_ring::rpc::envelope::{DedupHead, seal};
+    use nats_ring::internals::rpc::envelope::{DedupHead, seal};
     use nats_ring::types::{NodeName, PartitionId, RandomSource};
 
     use super::*;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use nats_ring::coord::{Lease, LeaseState, Revision};
-use nats_ring::testing::{Link, NodeProcess, ObservedWrite, ProcessChange};
+use nats_ring::internals::coord::{Lease, LeaseState, Revision};
+use nats_ring::internals::testing::{NodeProcess, ObservedWrite, ProcessChange};
+use nats_ring::testing::Link;
 use nats_ring::types::{Incarnation, NodeId, NodeName};
 
 use super::outage::Outage;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use nats_ring::cache::Version;
-use nats_ring::testing::NodeProcess;
+use nats_ring::internals::testing::NodeProcess;
 use nats_ring::types::PartitionId;
 
 use super::{Held, ensure};

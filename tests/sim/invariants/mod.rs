@@ -21,10 +21,10 @@ mod value_history;
 use std::fmt;
 use std::time::Duration;
 
-use nats_ring::coord::{Claim, Key, LeaseState, Record, Revision};
-use nats_ring::rpc::Message;
-use nats_ring::rpc::envelope::{OfferHead, open};
-use nats_ring::testing::{NodeProcess, Observed, ObservedWrite, StoreChange};
+use nats_ring::internals::coord::{Claim, Key, LeaseState, Record, Revision};
+use nats_ring::internals::rpc::Message;
+use nats_ring::internals::rpc::envelope::{OfferHead, open};
+use nats_ring::internals::testing::{NodeProcess, Observed, ObservedWrite, StoreChange};
 use nats_ring::types::{DedupInfo, Epoch, FencingToken, NodeId, NodeName, PartitionId, Time};
 
 use crate::bursts::{Reached, Rounds};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use nats_ring::testing::ObservedWrite;
+use nats_ring::internals::testing::ObservedWrite;
 use nats_ring::types::NodeName;
 
 use super::{Held, ensure};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use nats_ring::coord::{Member, MemberState, PlanRecord};
-use nats_ring::ring::plan::{Candidate, CurrentRow, PlanInput};
+use nats_ring::internals::coord::{Member, MemberState, PlanRecord};
+use nats_ring::internals::ring::plan::{Candidate, CurrentRow, PlanInput};
 use nats_ring::types::{NodeId, NodeName, PartitionCount};
 
 use super::{Held, ensure};
@@ -102,7 +102,7 @@ fn places_are_safe(plan: &PlanRecord) -> Held {
 
 /// Checks that the plan's owners have minimal cost.
 pub(crate) fn is_best<'a>(plan: &PlanRecord, holder: impl Fn(usize) -> Option<&'a NodeId>) -> Held {
-    let candidate = |member: &nats_ring::coord::PlanMember| Candidate {
+    let candidate = |member: &nats_ring::internals::coord::PlanMember| Candidate {
         node: member.id.node.clone(),
         zone: member.zone.clone(),
         weight: member.weight,

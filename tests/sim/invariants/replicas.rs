@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nats_ring::cache::{CacheService, Version};
-use nats_ring::coord::{Claim, ClaimState, OnLoss, PlanRecord, Revision};
-use nats_ring::testing::NodeProcess;
+use nats_ring::internals::coord::{Claim, ClaimState, PlanRecord, Revision};
+use nats_ring::internals::testing::NodeProcess;
+use nats_ring::types::OnLoss;
 use nats_ring::types::{Consistency, Epoch, Generation, NodeId, PartitionId};
 
 use super::leases::Leases;

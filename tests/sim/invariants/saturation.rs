@@ -1,7 +1,7 @@
 //! Checks that links that are saturated, and have no other fault, neither drop a replica nor multiply the traffic.
 
-use nats_ring::coord::Claim;
-use nats_ring::rpc::Message;
+use nats_ring::internals::coord::Claim;
+use nats_ring::internals::rpc::Message;
 use nats_ring::types::PartitionId;
 
 use super::{Held, ensure};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use nats_ring::coord::{Claim, PlanRecord};
+use nats_ring::internals::coord::{Claim, PlanRecord};
 use nats_ring::types::{Consistency, PartitionId};
 
 use super::{Held, ensure};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nats_ring::rpc::Message;
+use nats_ring::internals::rpc::Message;
 use serde_json::{Value, json};
 
 use super::message::{MessageLog, StoredMessage, matches_any, time_text};

@@ -10,7 +10,7 @@ mod stream;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use nats_ring::rpc::Message;
+use nats_ring::internals::rpc::Message;
 use serde_json::{Value, json};
 
 pub(crate) use message::StoredMessage;

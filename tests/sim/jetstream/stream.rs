@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use nats_ring::rpc::Message;
+use nats_ring::internals::rpc::Message;
 use serde_json::{Value, json};
 
 use super::consumer::ConsumerModel;

@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use nats_ring::state::{KeyReport, SimulatedBackup, StateClient};
+use nats_ring::internals::state::SimulatedBackup;
+use nats_ring::internals::types::guard::Guard;
+use nats_ring::state::{KeyReport, StateClient};
 use nats_ring::testing::TestRing;
-use nats_ring::types::guard::Guard;
 use nats_ring::{BoxError, Ring};
 
 use interruptions::{BACKS_OFF, RUNS_ONCE};

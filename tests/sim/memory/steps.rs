@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use nats_ring::coord::OnLoss;
+use nats_ring::types::OnLoss;
 use nats_ring::{NodeName, PartitionId};
 
 use super::invariants::{self, COMPLETE_TAKES_OVER, NO_LOSS_WITH_ROOM, RESTART_KEEPS_ALL, SAFE_MEANS_SAFE, Verdict};

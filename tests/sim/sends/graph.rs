@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use nats_ring::health::Usage;
+use nats_ring::internals::health::Usage;
 use nats_ring::state::{StateHandler, Stateful, Turn};
 use nats_ring::testing::TestRing;
 use nats_ring::types::Factor;

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nats_ring::state::SimulatedBackup;
+use nats_ring::internals::state::SimulatedBackup;
 use nats_ring::testing::{BusFaults, TestRing};
 
 use super::bank::Ledger;

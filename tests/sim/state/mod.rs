@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::join_all;
-use nats_ring::types::guard::Guard;
+use nats_ring::internals::types::guard::Guard;
 
 use history::{CallOutcome, Counter, History, Recorder};
 use load::Call;

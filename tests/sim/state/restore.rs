@@ -9,10 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::consumer::{MessageKey, StreamMessage, StreamOptions};
-use nats_ring::state::{SimulatedBackup, StateHandler, Stateful, Turn};
+use nats_ring::internals::state::SimulatedBackup;
+use nats_ring::internals::types::guard::Guard;
+use nats_ring::state::{StateHandler, Stateful, Turn};
 use nats_ring::testing::TestRing;
 use nats_ring::types::RequestId;
-use nats_ring::types::guard::Guard;
 use nats_ring::{BoxError, Bytes, Request, Ring, ServiceError, async_trait, json};
 use serde_json::json;
 

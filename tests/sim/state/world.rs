@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use nats_ring::Ring;
-use nats_ring::rpc::{Bus, Message};
+use nats_ring::internals::rpc::{Bus, Message};
 use nats_ring::state::Stateful;
 use nats_ring::testing::TestRing;
 

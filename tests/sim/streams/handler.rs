@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::FutureExt;
-use nats_ring::consumer::{Handler, MessageKey, SimulatedBatcher, StreamMessage, StreamOptions};
+use nats_ring::consumer::{Handler, MessageKey, StreamMessage, StreamOptions};
+use nats_ring::internals::consumer::SimulatedBatcher;
 use nats_ring::state::{StateHandler, Stateful, Turn};
 use nats_ring::testing::TestRing;
 use nats_ring::types::Clock;

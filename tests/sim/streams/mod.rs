@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use nats_ring::types::guard::Guard;
+use nats_ring::internals::types::guard::Guard;
 use serde_json::json;
 
 use history::{Fate, MessageId, StreamHistory};

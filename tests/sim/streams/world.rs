@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
-use nats_ring::coord::Store;
-use nats_ring::rpc::Bus;
+use nats_ring::internals::coord::Store;
+use nats_ring::internals::rpc::Bus;
 use nats_ring::types::Time;
 use serde_json::Value;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use nats_ring::http::front::CacheQueries;
+use nats_ring::internals::rpc::Message;
 use nats_ring::metrics::Metrics;
 use nats_ring::node::Queries;
-use nats_ring::rpc::Message;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};

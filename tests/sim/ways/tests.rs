@@ -1,6 +1,6 @@
 //! Shows that the seeds reach each way into the engine, and that each way needs both of its ownership checks.
 
-use nats_ring::types::guard::{Guard, without};
+use nats_ring::internals::types::guard::{Guard, without};
 
 use super::local::LocalCase;
 use super::{FIRST_SEED, WAYS, Way, selected_by};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nats_ring::state::SimulatedBackup;
+use nats_ring::internals::state::SimulatedBackup;
 use nats_ring::testing::BusFaults;
 
 use super::faults::inject_survivable;

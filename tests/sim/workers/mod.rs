@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
+use nats_ring::internals::coord::{Key, Record, Revision, RingConfig, Store};
 use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{TestRing, TestRingBuilder};
+use nats_ring::types::OnLoss;
 use nats_ring::types::{Consistency, Factor, RandomSource};
 use nats_ring::{BoxError, Ring};
 use tokio_util::sync::CancellationToken;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::StreamExt;
-use nats_ring::rpc::{Bus, Message};
+use nats_ring::internals::rpc::{Bus, Message};
 use nats_ring::types::{Clock, Time};
 use serde_json::Value;
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
+use nats_ring::internals::coord::{Key, Record, Revision, RingConfig, Store};
 use nats_ring::testing::{Link, StoreFaults, TestRing};
+use nats_ring::types::OnLoss;
 use nats_ring::types::{Factor, NodeName, PartitionId};
 
 use super::{End, Member, NODES_MAX, World, links, usual_bus, usual_store, withdrawal};

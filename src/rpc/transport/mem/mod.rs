@@ -179,19 +179,16 @@ impl MemSwitch {
     }
 
     /// Delivers calls in bundles to the nodes that start from now on.
-    #[doc(hidden)]
     pub fn enable_bundles(&self) {
         self.state().has_bundles = true;
     }
 
     /// Makes the buses report a cluster, in which nodes relay the responses to the plain requests that they forward.
-    #[doc(hidden)]
     pub fn simulate_cluster(&self) {
         self.state().is_clustered = true;
     }
 
     /// The number of forwarded plain requests that have joined the bundle of an earlier call.
-    #[doc(hidden)]
     pub fn bundled_plain_requests(&self) -> u64 {
         self.state().bundled_plain_requests
     }

@@ -361,7 +361,7 @@ fn only_a_step_changes_the_machine_of_the_ring() {
         }
     }
 
-    assert_eq!(mutating, ["handle", "step"], "add an input or an action instead");
+    assert_eq!(mutating, ["handle"], "add an input or an action instead");
 }
 
 #[test]

@@ -74,10 +74,10 @@ fn run_arguments(arguments: Vec<OsString>) -> ExitCode {
 
     let result = match parse(&arguments) {
         Ok((cli, matches)) => match cli.into_command() {
-            CliCommand::Serve(args) => serve::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches)),
-            CliCommand::Sidecar(args) => {
-                sidecar::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches))
-            }
+            CliCommand::Serve(args) => variables::reject_renamed()
+                .and_then(|()| serve::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches))),
+            CliCommand::Sidecar(args) => variables::reject_renamed()
+                .and_then(|()| sidecar::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches))),
             CliCommand::Config(args) => {
                 let warnings = variables::warnings(&Cli::command(), &matches);
                 let matches = matches.subcommand().map_or(&matches, |(_, matches)| matches);

@@ -98,7 +98,7 @@ fn checked_rows(
     let config = serve::node_config(&settings, serve::ContainerUse::Node)?;
     warnings.extend(check_files(&config)?);
 
-    let with_context = with_context(settings.basic()?)?;
+    let with_context = with_context(settings.nats()?)?;
     let mut rows =
         vec![SettingRow { name: "config".to_owned(), value: from_file(&settings).origin, source: file_source }];
     for setting in SETTINGS.iter().filter(|setting| is_sidecar || setting.scope != SettingScope::Sidecar) {

@@ -3,6 +3,7 @@
 use clap::builder::Resettable;
 use clap::{Arg, ArgMatches, Command};
 
+use super::common::exit::{CliError, Code};
 use crate::config::{Setting, VARIABLE_PREFIX, find_setting};
 
 const USER_VARIABLE: &str = "NATS_RING_NATS_USER";
@@ -11,6 +12,20 @@ const PASSWORD_FILE_VARIABLE: &str = "NATS_RING_NATS_PASSWORD_FILE";
 /// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
 /// another program: Kubernetes sets variables such as `NATS_RING_SERVICE_HOST` for a service named `nats-ring`.
 const TYPO_SIMILARITY_MIN: f64 = 0.75;
+
+/// Former names, with today's. A node that only warned of one would start without its data or its log.
+const RENAMED: [(&str, &str); 3] = [
+    ("NATS_RING_KEEP", "NATS_RING_DATA_DIR"),
+    ("NATS_RING_KEEP_EVERY", "NATS_RING_SNAPSHOT_INTERVAL"),
+    ("NATS_RING_WATCHED", "NATS_RING_SUPERVISE"),
+];
+
+pub(super) fn reject_renamed() -> Result<(), CliError> {
+    let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let Some((former, current)) = RENAMED.into_iter().find(|(former, _)| is_set(former)) else { return Ok(()) };
+
+    Err(CliError::new(Code::Usage, format!("{former} is no longer a setting: rename it to {current}")))
+}
 
 /// Makes the program ignore empty variables.
 pub(super) fn without_empty(program: Command) -> Command {

@@ -56,7 +56,7 @@ fn check_context(settings: &ResolvedSettings) -> Result<Option<String>, ConfigEr
 
 /// Whether the context names servers, and none of them is among those of `nats`.
 fn has_other_servers(settings: &ResolvedSettings) -> Result<bool, ConfigError> {
-    let of_context = nats_context::context_below(&settings.basic()?)?.get("nats");
+    let of_context = nats_context::context_below(&settings.nats()?)?.get("nats");
     let Some(of_context) = parse::optional("nats", of_context, parse::servers)? else { return Ok(false) };
 
     let in_use = settings.value("nats", parse::servers)?;

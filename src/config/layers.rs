@@ -168,7 +168,7 @@ impl ResolvedSettings {
     }
 
     /// The settings of the connection to NATS.
-    pub(crate) fn basic(&self) -> Result<NatsSettings, ConfigError> {
+    pub(crate) fn nats(&self) -> Result<NatsSettings, ConfigError> {
         let mut given = NatsSettings::default();
 
         for setting in SETTINGS {

@@ -120,7 +120,7 @@ impl Config {
     /// Returns a [`ConfigError`] for the first invalid setting.
     pub fn new(settings: &ResolvedSettings) -> Result<Self, ConfigError> {
         let config = Self {
-            nats: NatsConfig::new(settings.basic()?)?,
+            nats: NatsConfig::new(settings.nats()?)?,
             node: settings.value("node", parse::name)?,
             http: settings.value("http", parse::http_address)?,
             partitions: settings.value("partitions", parse::partitions)?,

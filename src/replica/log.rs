@@ -109,12 +109,6 @@ impl Log {
         self.index_after(version).is_some()
     }
 
-    /// Whether `next` can directly follow the tail.
-    #[cfg(test)]
-    pub(crate) fn accepts(&self, next: Version) -> bool {
-        follows(self.tail(), next)
-    }
-
     /// Appends a write that follows the tail, and trims the oldest ones.
     pub(super) fn push_copy(&mut self, change: &ReplicatedChange) {
         let change = ReplicatedChange { body: self.retain_body(&change.body), ..*change };

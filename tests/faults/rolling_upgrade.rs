@@ -1,7 +1,7 @@
-//! Rolling upgrades from each earlier release to the current binary, and back, under traffic. No request fails, no
+//! Rolling upgrades from the previous release to the current binary, and back, under traffic. No request fails, no
 //! entry is lost, and either version can coordinate a mixed ring.
 //!
-//! `scripts/previous.sh` builds the earlier binaries. Without them these tests are skipped.
+//! `scripts/previous.sh` builds the previous binary. Without it these tests are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
-use crate::common::release::Release;
+use crate::common::release::previous_program;
 use crate::common::traffic::Traffic;
 
 const READY: Duration = Duration::from_secs(30);
@@ -41,77 +41,12 @@ enum Program {
     New,
 }
 
-/// Runs the common scenarios against one release, and then the listed functions, which not every release passes.
-macro_rules! tests_from {
-    ($module:ident, $release:expr, [$($scenario:ident),*]) => {
-        mod $module {
-            use super::*;
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn either_version_evicts_and_takes_over_from_the_other() {
-                evict_each_other($release).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn a_rolling_upgrade_and_rollback_fails_no_request_and_loses_no_entry() {
-                upgrade_and_roll_back($release).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn an_old_node_replicates_and_takes_over_a_ring_that_the_current_version_created() {
-                take_over_new_ring($release).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn persisted_data_is_restored() {
-                restore_persisted_data($release).await;
-            }
-
-            $(
-                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                async fn $scenario() {
-                    super::$scenario($release).await;
-                }
-            )*
-        }
-    };
-}
-
-tests_from!(from_0_1, Release::V0_1, [export_and_import_ask_for_an_upgrade]);
-tests_from!(from_0_2, Release::V0_2, [export_and_import_ask_for_an_upgrade]);
-tests_from!(
-    from_0_3,
-    Release::V0_3,
-    [export_and_import_ask_for_an_upgrade, either_version_recovers_from_the_others_write_ahead_log]
-);
-tests_from!(
-    from_0_4,
-    Release::V0_4,
-    [either_version_imports_the_others_export, either_version_recovers_from_the_others_write_ahead_log]
-);
-tests_from!(
-    from_0_5,
-    Release::V0_5,
-    [either_version_imports_the_others_export, either_version_recovers_from_the_others_write_ahead_log]
-);
-tests_from!(
-    from_0_6,
-    Release::V0_6,
-    [either_version_imports_the_others_export, either_version_recovers_from_the_others_write_ahead_log]
-);
-tests_from!(
-    from_0_7,
-    Release::V0_7,
-    [either_version_imports_the_others_export, either_version_recovers_from_the_others_write_ahead_log]
-);
-
 const STORE: &str = "[store]\nurl = 'sqlite:notes.db'\nprefix = 'note:'\ntable = 'notes'\nkey = 'id'\nvalue = 'body'\n\
                      mode = 'write-through'";
 
 /// A ring of three whose nodes are replaced one by one.
 struct MixedVersionRing {
     cluster: Cluster,
-    release: Release,
     previous: PathBuf,
     /// The nodes' working directory, with their database and its settings.
     folder: tempfile::TempDir,
@@ -121,14 +56,14 @@ struct MixedVersionRing {
 }
 
 impl MixedVersionRing {
-    fn new(release: Release) -> Self {
-        let previous = release.program();
+    fn new() -> Self {
+        let previous = previous_program();
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("store.toml"), STORE).unwrap();
 
         let cluster = Cluster::start().with_server_killed_first();
         let front = Arc::default();
-        let ring = Self { cluster, release, previous, folder, programs: BTreeMap::new(), front };
+        let ring = Self { cluster, previous, folder, programs: BTreeMap::new(), front };
 
         ring.database().execute_batch("create table notes(id integer primary key, body text)").unwrap();
         ring
@@ -146,18 +81,10 @@ impl MixedVersionRing {
 
         // A long lease, so that a busy machine does not cause suspensions, which are not under test here.
         command.args(["--lease", "6s"]);
-
-        if (program, self.release) != (Program::Old, Release::V0_1) {
-            command.current_dir(self.folder.path()).args(["--config", "store.toml"]);
-        }
+        command.current_dir(self.folder.path()).args(["--config", "store.toml"]);
 
         self.cluster.spawn_command(name, command).wait_ready(READY).await;
         self.programs.insert(name.to_owned(), program);
-    }
-
-    /// The oldest node that runs the current version.
-    fn new_node(&self) -> &NodeProcess {
-        self.cluster.nodes.iter().find(|node| self.programs[&node.name] == Program::New).unwrap()
     }
 
     /// Drains a node and starts the other version under the same name.
@@ -217,28 +144,46 @@ impl MixedVersionRing {
         .await;
     }
 
+    /// Runs a command of the CLI, which must succeed, and returns its output.
+    fn run(&self, program: &Path, arguments: &[&str]) -> String {
+        let output =
+            Command::new(program).args(arguments).args(["--nats", &self.cluster.server.url()]).output().unwrap();
+        assert!(output.status.success(), "{program:?} {arguments:?}: {output:?}");
+
+        String::from_utf8(output.stdout).unwrap()
+    }
+
     /// Asserts that the CLI of either version lists every node.
-    async fn operators_see_all(&self) {
-        for program in [self.previous.clone(), PathBuf::from(PROGRAM)] {
-            let list = || {
-                Command::new(&program).args(["nodes", "--json", "--nats", &self.cluster.server.url()]).output().unwrap()
-            };
-            let mut asked = list();
-
-            // Release 0.1 ends a listing by the consumer's pending count, which can miss a lease that is being renewed.
-            let is_missing = |name: &String| !String::from_utf8_lossy(&asked.stdout).contains(name);
-
-            if self.release == Release::V0_1
-                && program == self.previous
-                && self.cluster.nodes.iter().any(|node| is_missing(&node.name))
-            {
-                asked = list();
-            }
-
-            let said = String::from_utf8_lossy(&asked.stdout);
-            assert!(asked.status.success(), "{program:?}: {said} {}", String::from_utf8_lossy(&asked.stderr));
-            assert!(self.cluster.nodes.iter().all(|node| said.contains(&node.name)), "{program:?}: {said}");
+    fn operators_see_all(&self) {
+        for program in [&self.previous, Path::new(PROGRAM)] {
+            let listed = self.run(program, &["nodes", "--json"]);
+            assert!(self.cluster.nodes.iter().all(|node| listed.contains(&node.name)), "{program:?}: {listed}");
         }
+    }
+
+    /// Asserts that the client of either version reads the other's writes, on every node.
+    async fn clients_of_either_version_reach_all(&self) {
+        for node in &self.cluster.nodes {
+            let key = self.key_owned_by(node).await;
+            let (old, new) = (self.previous.as_path(), Path::new(PROGRAM));
+
+            for (writer, reader, value) in [(old, new, "from-old"), (new, old, "from-new")] {
+                self.run(writer, &["set", &key, value]);
+                assert_eq!(self.run(reader, &["get", &key]).trim_end(), value, "{key} on {}", node.name);
+            }
+        }
+    }
+
+    async fn key_owned_by(&self, node: &NodeProcess) -> String {
+        for key in (0..1000).map(|number| format!("client-{number}")) {
+            let owner = self.cluster.http.get(&node.url(&format!("/owner?key={key}")).await).await.unwrap();
+
+            if owner.json()["is_local"] == true {
+                return key;
+            }
+        }
+
+        panic!("{} owns no key", node.name);
     }
 
     /// Returns the coordinator's version, after checking that all nodes agree on the coordinator.
@@ -276,7 +221,7 @@ impl Front {
     }
 
     /// Writes increasing numbers to this client's keys, and reads each back through another node.
-    async fn write_and_read(self: Arc<Self>, client: usize) {
+    async fn write_and_read(self: Arc<Self>, client: usize, consistency: &str) {
         let http = Http::new();
         let mut tick = tokio::time::interval(FRONT_PACE);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -288,14 +233,15 @@ impl Front {
 
             tick.tick().await;
             let key = format!("front-{client}-{}", round % 16);
-            let set = http.post(&format!("{}/set", self.address(round)), &json!({"key": key, "value": round})).await;
+            let body = json!({"key": key, "value": round, "consistency": consistency});
+            let set = http.post(&format!("{}/set", self.address(round)), &body).await;
 
             match set {
                 Ok(answer) if answer.status == 200 => self.answered.fetch_add(1, Ordering::Relaxed),
                 other => return self.problem(format!("set {key}: {other:?}")),
             };
 
-            match http.get(&format!("{}/get?key={key}", self.address(round + 1))).await {
+            match http.get(&format!("{}/get?key={key}&consistency={consistency}", self.address(round + 1))).await {
                 Ok(answer) if answer.status == 200 && answer.json()["value"] == json!(round) => {
                     self.answered.fetch_add(1, Ordering::Relaxed);
                 }
@@ -325,11 +271,9 @@ async fn replace_each(
             mixed.push(coordinator);
         }
 
-        ring.operators_see_all().await;
-
-        if ring.release != Release::V0_1 {
-            tags_and_database_writes_work(ring).await;
-        }
+        ring.operators_see_all();
+        ring.clients_of_either_version_reach_all().await;
+        tags_and_database_writes_work(ring).await;
 
         bulk.read_all(&traffic.client, &ring.addresses().await).await;
         eprintln!("{name} replaced by {to:?} in {changed:.1?}; the coordinator is {coordinator:?}");
@@ -373,75 +317,12 @@ async fn tags_and_database_writes_work(ring: &MixedVersionRing) {
     }
 }
 
-/// A new owner rejects the writes that a 0.1 replica would lose, and names that replica's node.
-async fn tags_and_database_writes_are_rejected(ring: &MixedVersionRing) {
-    let node = ring.new_node();
-    let http = &ring.cluster.http;
-    for (prefix, tags) in [("tagged-", json!(["tag"])), ("note:", json!([]))] {
-        let mut rejected = 0;
-        for key in (0..20).map(|n| format!("{prefix}{n}")) {
-            if http.get(&node.url(&format!("/owner?key={key}")).await).await.unwrap().json()["is_local"] == true {
-                let body = json!({"key": key, "value": "text", "tags": tags});
-                let set = http.post(&node.url("/set").await, &body).await.unwrap();
-                assert!(set.status == 503 && set.text().contains("upgrade 'node-1'"), "{key}: {}", set.text());
-
-                rejected += 1;
-            }
-        }
-
-        assert!(rejected > 0, "{prefix}");
-    }
-
-    let count = http.get(&node.url("/v1/count").await).await.unwrap();
-    assert!(count.status == 503 && count.text().contains("runs an earlier release"), "{}", count.text());
-}
-
-/// Existing commands and batches work for every key. Newer commands are rejected if an old node would have to execute
-/// them.
-async fn commands_reach_owners_of_either_program(ring: &MixedVersionRing) {
-    let node = ring.new_node();
-    let http = &ring.cluster.http;
-    let count = 60;
-    let set = |n: usize| json!({"command": "set", "key": format!("mixed-{n}"), "value": n});
-    let incr = |n: usize| json!({"command": "incr", "key": format!("mixed-{n}"), "by": 2});
-
-    for (number, commands) in
-        [(0..count).map(set).collect::<Vec<_>>(), (0..count).map(incr).collect()].iter().enumerate()
-    {
-        let answer = http.post(&node.url("/v1/batch").await, &json!(commands)).await.unwrap().json();
-        let failed = answer["answers"].as_array().unwrap().iter().find(|answer| !answer["error"].is_null());
-        assert_eq!(failed, None, "{number}");
-    }
-
-    let mut done = 0;
-    let mut refused = 0;
-    for n in 0..count {
-        let added = http.post(&node.url(&format!("/v1/keys/mixed-{n}/incr")).await, &json!(1)).await.unwrap();
-        assert_eq!((added.status, added.text()), (200, (n + 3).to_string()), "mixed-{n}");
-
-        let merged = http.post(&node.url(&format!("/v1/keys/mixed-{n}/merge")).await, &json!({})).await.unwrap();
-        match merged.status {
-            204 => done += 1,
-            _ => refused += usize::from(merged.status == 400 && merged.text().contains("upgrade")),
-        }
-    }
-
-    let gone = http.request_with(hyper::Method::DELETE, &node.url("/v1/keys?all=1").await, &[], None).await.unwrap();
-    assert!(gone.status >= 400 && gone.text().contains("upgrade"), "{} {}", gone.status, gone.text());
-    assert!(done > 0 && refused > 0 && done + refused == count, "{done} done, {refused} refused");
-}
-
-/// Eviction and takeover across versions, in both directions.
-async fn evict_each_other(release: Release) {
-    let mut ring = MixedVersionRing::new(release);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_evicts_and_takes_over_from_the_other() {
+    let mut ring = MixedVersionRing::new();
     ring.join(Program::Old, "node-1").await;
     ring.join(Program::New, "node-2").await;
     ring.settled().await;
-
-    if release == Release::V0_1 {
-        commands_reach_owners_of_either_program(&ring).await;
-        tags_and_database_writes_are_rejected(&ring).await;
-    }
 
     for (killed, joins, name) in [(Program::Old, Program::Old, "node-3"), (Program::New, Program::New, "node-4")] {
         assert_eq!(ring.coordinator().await, killed);
@@ -480,9 +361,9 @@ async fn assert_has_round(node: &NodeProcess, round: usize) {
     }
 }
 
-/// Such a ring has epochs and records that no earlier release wrote.
-async fn take_over_new_ring(release: Release) {
-    let mut ring = MixedVersionRing::new(release);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_node_replicates_and_takes_over_a_ring_that_the_current_version_created() {
+    let mut ring = MixedVersionRing::new();
     ring.join(Program::New, "node-1").await;
     ring.join(Program::Old, "node-2").await;
     ring.settled().await;
@@ -501,29 +382,10 @@ async fn take_over_new_ring(release: Release) {
     assert_has_round(&ring.cluster.nodes[1], 2).await;
 }
 
-async fn export_and_import_ask_for_an_upgrade(release: Release) {
-    let mut ring = MixedVersionRing::new(release);
-    ring.join(Program::Old, "node-1").await;
-
-    let file = ring.folder.path().join("entries.jsonl");
-    let record = r#"{"key":"a","value":1}"#;
-    std::fs::write(&file, record).unwrap();
-
-    for name in ["export", "import"] {
-        let mut command = Command::new(PROGRAM);
-        command.arg(name).arg(&file).args(["--nats", &ring.cluster.server.url()]);
-
-        let process = NodeProcess::spawn_command(name, command);
-        assert_eq!(process.wait_exit(LEFT).await, Some(2), "{}", process.log());
-        process.wait_log("runs an earlier release; upgrade all nodes first", LEFT).await;
-    }
-
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), record);
-}
-
 /// Each version runs a ring of one node, which has the name of its ring.
-async fn either_version_imports_the_others_export(release: Release) {
-    let previous = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_imports_the_others_export() {
+    let previous = previous_program();
     let (old, new) = (previous.as_path(), Path::new(PROGRAM));
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("entries.jsonl");
@@ -570,8 +432,9 @@ async fn drain(ring: &MixedVersionRing, node: &NodeProcess) {
     assert_eq!(node.wait_exit(LEFT).await, Some(0));
 }
 
-async fn either_version_recovers_from_the_others_write_ahead_log(release: Release) {
-    let old = release.program();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_recovers_from_the_others_write_ahead_log() {
+    let old = previous_program();
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start();
 
@@ -590,8 +453,9 @@ async fn either_version_recovers_from_the_others_write_ahead_log(release: Releas
     }
 }
 
-async fn upgrade_and_roll_back(release: Release) {
-    let mut ring = MixedVersionRing::new(release);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_and_rollback_fails_no_request_and_loses_no_entry() {
+    let mut ring = MixedVersionRing::new();
     let front = Arc::clone(&ring.front);
     for name in ["node-1", "node-2", "node-3"] {
         ring.join(Program::Old, name).await;
@@ -604,7 +468,7 @@ async fn upgrade_and_roll_back(release: Release) {
     let traffic = Traffic::start(&client);
     let mut front_clients = JoinSet::new();
     for number in 0..FRONT_CLIENTS {
-        front_clients.spawn(Arc::clone(&front).write_and_read(number));
+        front_clients.spawn(Arc::clone(&front).write_and_read(number, "eventual"));
     }
 
     // The oldest node is the coordinator. Replacing it last keeps the old version writing the plan until then.
@@ -635,11 +499,48 @@ async fn upgrade_and_roll_back(release: Release) {
     assert!(plain > 1000 && over_http > 1000, "too little traffic to show anything: {plain}, {over_http}");
 }
 
+/// With three replicas, `strong` needs a fourth node while one is replaced.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_loses_no_write_at_any_consistency_level() {
+    const NAMES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
+    const LEVELS: [&str; 3] = ["eventual", "quorum", "strong"];
+
+    let mut ring = MixedVersionRing::new();
+    for name in NAMES {
+        ring.join(Program::Old, name).await;
+    }
+    ring.settled().await;
+    ring.open_front().await;
+
+    let front = Arc::clone(&ring.front);
+    let mut front_clients = JoinSet::new();
+    for (number, level) in LEVELS.into_iter().enumerate() {
+        front_clients.spawn(Arc::clone(&front).write_and_read(number, level));
+    }
+
+    // Each round is written before a node is replaced, and read afterwards.
+    for (round, (name, level)) in NAMES.into_iter().zip(LEVELS.into_iter().cycle()).enumerate() {
+        write_round(ring.cluster.node(name), round, level).await;
+        ring.replace(name, Program::New).await;
+        assert_has_round(ring.cluster.node(name), round).await;
+    }
+
+    front.stop.store(true, Ordering::SeqCst);
+    front_clients.join_all().await;
+
+    let problems = front.problems.lock().unwrap_or_else(PoisonError::into_inner);
+    assert!(problems.is_empty(), "{problems:#?}");
+
+    let answered = front.answered.load(Ordering::SeqCst);
+    assert!(answered > 100, "too little traffic to show anything: {answered}");
+}
+
 /// All old nodes are drained, one ahead of the others, and the current version starts from their data directories.
-async fn restore_persisted_data(release: Release) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn persisted_data_is_restored() {
     const KEPT: usize = 200;
 
-    let previous = release.program();
+    let previous = previous_program();
     let folders = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start();
     let http = Http::new();

@@ -131,7 +131,7 @@ impl ClientArgs {
     }
 
     pub(in crate::cli) fn connect_options(&self) -> Result<ConnectOptions, CliError> {
-        login::connect_options(&NatsConfig::new(self.settings.basic()?)?, self.timeout())
+        login::connect_options(&NatsConfig::new(self.settings.nats()?)?, self.timeout())
     }
 
     /// Connects to NATS.
@@ -254,7 +254,7 @@ impl ClientArgs {
 
         let is_read_only = matches!(operation, "keys" | "count" | "hot" | "stats" | "alerts")
             || find(operation).is_ok_and(|spec| spec.is_read_only);
-        parse_response(operation, response.map_err(|error| self.no_response_failure(&error, is_read_only))?)
+        parse_response(response.map_err(|error| self.no_response_failure(&error, is_read_only))?)
     }
 
     async fn has_responding_node(&self, bus: &NatsBus) -> bool {
@@ -415,9 +415,9 @@ struct ErrorText {
 }
 
 /// Returns the JSON of a response, or the error that it reports.
-fn parse_response(operation: &str, response: Message) -> Result<String, CliError> {
+fn parse_response(response: Message) -> Result<String, CliError> {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&response.payload) {
-        return Err(failure_from_error(operation, &error));
+        return Err(failure_from_error(&error));
     }
 
     let json = JsonText::parse(&response.payload).map_err(|error| {
@@ -428,11 +428,11 @@ fn parse_response(operation: &str, response: Message) -> Result<String, CliError
 }
 
 pub(in crate::cli) fn call_failure(error: CallError) -> CliError {
-    failure_from_error("", &ErrorText { code: error.code().to_owned(), message: error.to_string() })
+    failure_from_error(&ErrorText { code: error.code().to_owned(), message: error.to_string() })
 }
 
 /// The error's code decides the exit code. A verdict and advice are added only if the message has none.
-fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) -> CliError {
+fn failure_from_error(ErrorText { code, message }: &ErrorText) -> CliError {
     let error_code = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
     let (exit_code, verdict, advice) = match (error_code, error_code.executed()) {
         (ErrorCode::NotFound, _) => (Code::NotFound, None, "check the name"),
@@ -468,7 +468,7 @@ mod tests {
     use super::*;
 
     fn read(payload: &'static str) -> Result<String, CliError> {
-        parse_response("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
+        parse_response(Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
     }
 
     #[tokio::test(start_paused = true)]
@@ -531,7 +531,7 @@ mod tests {
             ("unknown", "no response", ": may have been executed, retry only if executing it twice is harmless"),
             ("bad_request", "the prefix is empty; use all", ""),
         ] {
-            let failure = failure_from_error("set", &ErrorText { code: code.to_owned(), message: message.to_owned() });
+            let failure = failure_from_error(&ErrorText { code: code.to_owned(), message: message.to_owned() });
             assert_eq!(failure.message, format!("{message} ({code}){hint}"));
         }
     }
@@ -540,7 +540,7 @@ mod tests {
     fn a_partly_applied_invalidation_is_never_reported_as_not_executed() {
         let partly = "the invalidation may have been applied to some partitions and should be repeated";
         let error = ErrorText { code: "unknown".to_owned(), message: format!("{partly}: no owner") };
-        let text = failure_from_error("invalidate", &error).message;
+        let text = failure_from_error(&error).message;
 
         assert!(text.matches(partly).count() == 1 && !text.contains("executed"), "{text}");
     }

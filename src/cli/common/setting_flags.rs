@@ -120,7 +120,7 @@ mod tests {
         let command = SettingArgs::augment_args(Command::new("any")).args(connection_flags()).no_binary_name(true);
         let SettingArgs(sources) = SettingArgs::from_arg_matches(&command.get_matches_from(arguments)).unwrap();
 
-        NatsConfig::new(sources.resolve()?.basic()?)
+        NatsConfig::new(sources.resolve()?.nats()?)
     }
 
     #[test]

@@ -108,7 +108,7 @@ mod tests {
         put_lease(&store, start, state, 0).await;
 
         let renew = async {
-            for beat in 1.. {
+            for beat in 1..=10 {
                 tokio::time::sleep(LEASE / 2).await;
                 put_lease(&store, start, state, if is_renewed { beat } else { 0 }).await;
             }
@@ -117,7 +117,7 @@ mod tests {
         let started_at = Instant::now();
         let outcome = tokio::select! {
             outcome = ensure_none_runs(&store) => outcome,
-            () = renew => unreachable!(),
+            () = renew => panic!("the check took five leases"),
         };
 
         (outcome.err().map(|error| error.to_string()), started_at.elapsed())

@@ -36,9 +36,9 @@ const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const START_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Successive delays before the node again announces its ring's identity. See `reannounce`.
 const REANNOUNCE_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
-/// Subscriptions for plain NATS clients other than those per operation and partition: nine for service discovery, and
-/// one for keys in subjects.
-const FIXED_SUBSCRIPTIONS: usize = 10;
+/// Subscriptions for plain NATS clients other than those per operation and partition: nine for service discovery, one
+/// for keys in subjects, and one for watchers.
+const FIXED_SUBSCRIPTIONS: usize = 11;
 /// A node must be able to subscribe to all partitions, or to this many: larger rings have many nodes.
 const REQUIRED_PARTITION_SUBSCRIPTIONS_MAX: usize = 256;
 

@@ -86,5 +86,5 @@ pub(crate) use self::{
 /// Exported as `internals::cache`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::model::limits::MAX_VALUE_BYTES;
+    pub use crate::cache::model::limits::MAX_VALUE_BYTES;
 }

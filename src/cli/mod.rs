@@ -73,31 +73,38 @@ fn run_arguments(arguments: Vec<OsString>) -> ExitCode {
     }
 
     let result = match parse(&arguments) {
-        Ok((cli, matches)) => match cli.into_command() {
-            CliCommand::Serve(args) => variables::reject_renamed()
-                .and_then(|()| serve::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches))),
-            CliCommand::Sidecar(args) => variables::reject_renamed()
-                .and_then(|()| sidecar::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches))),
-            CliCommand::Config(args) => {
-                let warnings = variables::warnings(&Cli::command(), &matches);
-                let matches = matches.subcommand().map_or(&matches, |(_, matches)| matches);
-                show_config::run(*args, matches, warnings).map(|()| ExitCode::SUCCESS)
-            }
-            CliCommand::Client(command) => {
-                print_variable_warnings(&matches);
-                commands::run(*command).map(|()| ExitCode::SUCCESS)
-            }
-            CliCommand::Lock(args) => {
-                print_variable_warnings(&matches);
-                data::lock::run(*args)
-            }
-            CliCommand::Dev(args) => dev::dev(*args).map(|()| ExitCode::SUCCESS),
-            CliCommand::Demo(args) => dev::demo(args).map(|()| ExitCode::SUCCESS),
-        },
+        Ok((cli, matches)) => run_command(cli.into_command(), &arguments, &matches),
         Err(error) => usage(&error, &arguments).map(|()| ExitCode::SUCCESS),
     };
 
     finish(result)
+}
+
+fn run_command(command: CliCommand, arguments: &[OsString], matches: &ArgMatches) -> Result<ExitCode, CliError> {
+    let warnings = || variables::warnings(&Cli::command(), matches);
+
+    if matches!(command, CliCommand::Serve(_) | CliCommand::Sidecar(_) | CliCommand::Config(_)) {
+        variables::reject_renamed()?;
+    }
+
+    match command {
+        CliCommand::Serve(args) => serve::run(arguments, *args, warnings),
+        CliCommand::Sidecar(args) => sidecar::run(arguments, *args, warnings),
+        CliCommand::Config(args) => {
+            let own_matches = matches.subcommand().map_or(matches, |(_, matches)| matches);
+            show_config::run(*args, own_matches, warnings()).map(|()| ExitCode::SUCCESS)
+        }
+        CliCommand::Client(command) => {
+            print_variable_warnings(matches);
+            commands::run(*command).map(|()| ExitCode::SUCCESS)
+        }
+        CliCommand::Lock(args) => {
+            print_variable_warnings(matches);
+            data::lock::run(*args)
+        }
+        CliCommand::Dev(args) => dev::dev(*args).map(|()| ExitCode::SUCCESS),
+        CliCommand::Demo(args) => dev::demo(args).map(|()| ExitCode::SUCCESS),
+    }
 }
 
 fn finish(result: Result<ExitCode, CliError>) -> ExitCode {

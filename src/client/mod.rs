@@ -14,5 +14,5 @@ pub use ring_client::RingClient;
 /// Exported as `internals::client`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::parts::ClientParts;
+    pub use crate::client::parts::ClientParts;
 }

@@ -42,8 +42,8 @@ pub(crate) use table::{SETTINGS, find_setting};
 /// Exported as `internals::config`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::error::ConfigError;
-    pub use super::layers::SettingSources;
-    pub use super::nats::NatsLogin;
-    pub use super::node::{Config, LogFormat};
+    pub use crate::config::error::ConfigError;
+    pub use crate::config::layers::SettingSources;
+    pub use crate::config::nats::NatsLogin;
+    pub use crate::config::node::{Config, LogFormat};
 }

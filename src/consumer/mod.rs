@@ -100,5 +100,5 @@ pub(crate) use tasks::PartitionTasks;
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
     #[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
-    pub use super::batch::simulated::SimulatedBatcher;
+    pub use crate::consumer::batch::simulated::SimulatedBatcher;
 }

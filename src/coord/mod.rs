@@ -44,14 +44,14 @@ pub(crate) use crate::types::OnLoss;
 #[cfg(feature = "internals")]
 #[allow(missing_docs)]
 pub(crate) mod for_tests {
-    pub use super::member_facts::MemberFacts;
-    pub use super::meta::Meta;
-    pub use super::record_watcher::{RecordEvent, RecordWatcher, Update, read_meta};
-    pub use super::records::{
+    pub use crate::coord::member_facts::MemberFacts;
+    pub use crate::coord::meta::Meta;
+    pub use crate::coord::record_watcher::{RecordEvent, RecordWatcher, Update, read_meta};
+    pub use crate::coord::records::{
         Claim, ClaimState, Key, Lease, LeaseState, Member, MemberState, PlanMember, PlanRecord, Record,
     };
-    pub use super::ring_config::RingConfig;
-    pub use super::store::{CasError, Entry, Position, Revision, Store, WatchItem, WatchScope, WatchStream};
+    pub use crate::coord::ring_config::RingConfig;
+    pub use crate::coord::store::{CasError, Entry, Position, Revision, Store, WatchItem, WatchScope, WatchStream};
 
     pub mod mem {
         pub use crate::coord::mem::{Faults, MemStore};

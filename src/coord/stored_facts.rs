@@ -85,7 +85,7 @@ fn features_of(facts: &MemberFacts) -> Vec<&'static str> {
 
     if facts.service.state.is_some() {
         features.extend(STATE_FEATURES);
-    } else if facts.service.settings_hash.is_some() {
+    } else if facts.service.is_plain_sidecar() {
         features.push(SIDECAR_FEATURE);
     }
 

@@ -52,5 +52,5 @@ pub(crate) use verdict::{HealthEvidence, HealthStatus, HealthVerdict, expected_r
 /// Exported as `internals::health`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::meter::Usage;
+    pub use crate::health::meter::Usage;
 }

@@ -42,6 +42,6 @@ pub(crate) use server::{TlsFiles, serve_with};
 /// Exported as `internals::http`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::handlers::WatchHub;
-    pub use super::introspection::{NodeView, OwnerView, cache_metrics, node_gauges};
+    pub use crate::http::handlers::WatchHub;
+    pub use crate::http::introspection::{NodeView, OwnerView, cache_metrics, node_gauges};
 }

@@ -22,5 +22,5 @@ pub use reader::JournalPage;
 /// Exported as `internals::journal`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::reader::Journal;
+    pub use crate::journal::reader::Journal;
 }

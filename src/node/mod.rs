@@ -49,5 +49,5 @@ pub(crate) use persistence::UnusedFiles;
 /// Exported as `internals::node`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::base::LaterAnswer;
+    pub use crate::node::base::LaterAnswer;
 }

@@ -68,12 +68,12 @@ pub(crate) use wire::reply_subject::is_allowed_for_relay;
 #[cfg(feature = "internals")]
 #[allow(missing_docs)]
 pub(crate) mod for_tests {
-    pub use super::router::{Router, RouterParts};
-    pub use super::routes::RouteTable;
-    pub use super::trace::{current_trace, traced};
-    pub use super::wire::Bus;
-    pub use super::wire::WRITE_TIMEOUT;
-    pub use super::wire::{Headers, Message, Subscription};
+    pub use crate::rpc::router::{Router, RouterParts};
+    pub use crate::rpc::routes::RouteTable;
+    pub use crate::rpc::trace::{current_trace, traced};
+    pub use crate::rpc::wire::Bus;
+    pub use crate::rpc::wire::WRITE_TIMEOUT;
+    pub use crate::rpc::wire::{Headers, Message, Subscription};
 
     pub mod drain {
         pub use crate::rpc::drain::{DrainAnswer, DrainRequest};

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::{ExecutedNow, Grant, MemoryHooks, MemoryUsage, Request, UpcomingKey};
-use crate::types::{NodeName, PartitionId, ServiceFacts, Version};
+use super::{Grant, MemoryHooks, MemoryUsage, Preparation, Request, ServiceError};
+use crate::types::{NodeName, PartitionId, RequestId, ServiceFacts, Version};
 
 /// The private hooks of one of this crate's services. Other crates can only pass them on.
 #[derive(Default, Clone, Copy)]
@@ -86,6 +86,23 @@ pub trait FastPathHooks: Sync {
     fn local_api(&self) -> Option<&dyn std::any::Any> {
         None
     }
+}
+
+/// The result of `FastPathHooks::execute_now`.
+pub enum ExecutedNow {
+    /// The result is final.
+    Finished(Result<(), ServiceError>),
+    /// The response must wait, as for replicas, and an error replaces it. The request counts as running meanwhile.
+    Waiting(Preparation),
+}
+
+/// A key that is about to be used. See `FastPathHooks::prefetch_keys`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UpcomingKey<'a> {
+    pub(crate) partition: PartitionId,
+    pub(crate) key: &'a [u8],
+    /// The ID that the owner will look up.
+    pub(crate) request_id: Option<RequestId>,
 }
 
 /// Announces facts about this service, and receives those of the other members.

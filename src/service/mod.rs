@@ -4,7 +4,6 @@ mod builtin;
 mod change_log;
 mod error;
 pub(crate) mod error_facts;
-mod fast_path;
 mod grant;
 mod headers;
 mod journal_buffer;
@@ -22,12 +21,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use builtin::BuiltinHooks;
+pub(crate) use builtin::{ExecutedNow, UpcomingKey};
 pub(crate) use builtin::{FastPathHooks, MembershipHooks};
 pub(crate) use builtin::{JobHooks, KeyQueueHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks, StoredStateHooks};
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::ServiceError;
 pub(crate) use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, UNKNOWN};
-pub(crate) use fast_path::{ExecutedNow, UpcomingKey};
 pub use grant::Grant;
 pub(crate) use grant::{Gate, Validity};
 pub(crate) use headers::{CallerHeaders, ResponseHead};
@@ -41,10 +40,10 @@ pub use crate::replica::ReplicatedChange;
 /// Exported as `internals::service`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::builtin::{FastPathHooks, MembershipHooks};
-    pub use super::error::NOT_ENOUGH_REPLICAS;
-    pub use super::fast_path::{ExecutedNow, UpcomingKey};
-    pub use super::grant::{Gate, Validity};
+    pub use crate::service::builtin::{ExecutedNow, UpcomingKey};
+    pub use crate::service::builtin::{FastPathHooks, MembershipHooks};
+    pub use crate::service::error::NOT_ENOUGH_REPLICAS;
+    pub use crate::service::grant::{Gate, Validity};
 }
 use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
 

@@ -25,7 +25,7 @@ use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
 use super::suspects::{Evidence, Trial, Work, isolation_error};
 use super::worker::{ExchangeRules, PROBE_INTERVAL, ProbeError, Worker};
-use crate::node::Phase;
+use crate::node::{Phase, Ring};
 use crate::rpc::Headers;
 use crate::service::{
     BoxError, BuiltinHooks, CallerHeaders, Chunks, Form, Grant, MembershipHooks, PlainHeaders, Release, Request,
@@ -57,6 +57,11 @@ impl WorkerPartitions {
     fn owned_grant(&self, partition: PartitionId) -> Option<Grant> {
         self.held.get(&partition).filter(|grant| grant.is_current() && self.owned.contains(&grant.partition)).cloned()
     }
+}
+
+/// Whether a call may carry its label and headers. An owner that runs a Rust service takes only the bare operation.
+pub(super) fn may_label(ring: &Ring, key: &[u8]) -> bool {
+    ring.is_owned_by_sidecar(key).unwrap_or_else(|| ring.has_only_sidecars())
 }
 
 /// `adopt` repeats a `release` or `discard` that has certainly not run.
@@ -354,7 +359,9 @@ impl Service for WorkerService {
         let label = self.passthrough.response_label(response.headers());
         let mut state = response.into_body();
 
-        let label_chunk = (!state.is_empty() && !label.is_implied_by(&state)).then(|| label.to_chunk());
+        // A Rust service would take the label for a part of the state.
+        let can_label = self.worker.link.ring().is_some_and(|ring| ring.has_only_sidecars());
+        let label_chunk = (can_label && !state.is_empty() && !label.is_implied_by(&state)).then(|| label.to_chunk());
         let chunks =
             std::iter::from_fn(move || (!state.is_empty()).then(|| state.split_to(max_bytes.min(state.len()))));
 
@@ -471,7 +478,9 @@ impl PlainHeaders for WorkerService {
             return None;
         }
 
-        Some(label.attach_to(&request.operation, &headers))
+        let is_understood = self.worker.link.ring().is_none_or(|ring| may_label(&ring, &request.key));
+
+        is_understood.then(|| label.attach_to(&request.operation, &headers))
     }
 
     fn take_plain_headers(&self, response: &mut Bytes) -> Headers {

@@ -106,5 +106,5 @@ pub(crate) use self::{
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
     #[cfg(all(feature = "cli", feature = "guard-switches"))]
-    pub use super::backup::simulated::SimulatedBackup;
+    pub use crate::state::backup::simulated::SimulatedBackup;
 }

@@ -174,5 +174,5 @@ pub use crate::rpc::mem::{BusFaults, LinkShape};
 /// Exported as `internals::testing`.
 #[cfg(feature = "internals")]
 pub(crate) mod for_tests {
-    pub use super::observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
+    pub use crate::testing::observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
 }

@@ -86,7 +86,7 @@ pub use version::{Version, VersionError};
 #[cfg(feature = "internals")]
 #[allow(missing_docs)]
 pub(crate) mod for_tests {
-    pub use super::time::ManualClock;
+    pub use crate::types::time::ManualClock;
 
     pub mod guard {
         pub use crate::types::guard::{Guard, without};

@@ -17,6 +17,13 @@ pub struct ServiceFacts {
     pub(crate) settings_hash: Option<u64>,
 }
 
+impl ServiceFacts {
+    /// Whether the member is a sidecar without state. It can share a ring with a program's own service.
+    pub(crate) fn is_plain_sidecar(&self) -> bool {
+        self.settings_hash.is_some() && self.state.is_none()
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct StateFacts {
     /// The node's own setting. The quota in force is the smallest of all members.

@@ -189,6 +189,7 @@ fn cut_test_modules(tokens: &mut Vec<Token>) -> Vec<String> {
                 elsewhere.push(word(item + 1).to_owned());
                 item + 3
             }
+            ("use", _) => (item..tokens.len()).find(|at| word(*at) == ";").map_or(item, |at| at + 1),
             _ => item,
         };
 

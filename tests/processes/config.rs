@@ -76,7 +76,7 @@ fn the_upper_layer_wins_field_by_field() {
 
 #[test]
 fn a_node_does_not_start_without_the_data_directory_that_a_former_variable_names() {
-    for arguments in [&[][..], &["sidecar", "--state", "--worker", "http://127.0.0.1:9000"]] {
+    for arguments in [&[][..], &["config"], &["sidecar", "--state", "--worker", "http://127.0.0.1:9000"]] {
         // The invalid count keeps a node that ignores the variable from connecting.
         let (code, line) = refused(arguments, &[("NATS_RING_KEEP", "data"), ("NATS_RING_PARTITIONS", "5001")]);
 

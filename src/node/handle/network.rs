@@ -66,11 +66,16 @@ impl NodeNetwork {
         leave.request(false);
     }
 
-    /// The error with which the node ends if a NATS client has stopped.
-    pub(super) fn closed_error(&self) -> Option<NodeError> {
-        let connection = self.connections.closed_connection()?;
+    /// The node's result, given that of its main task. A NATS client that has stopped makes it an error.
+    pub(super) fn final_result(&self, result: Result<(), NodeError>) -> Result<(), NodeError> {
+        let Some(connection) = self.connections.closed_connection() else { return result };
+        let cause = format!("the NATS client of the connection '{connection}' has closed or panicked");
 
-        Some(NodeError::GaveUp(format!("the NATS client of the connection '{connection}' has closed or panicked")))
+        // The main task's error may report lost data.
+        Err(NodeError::GaveUp(match result {
+            Ok(()) => cause,
+            Err(error) => format!("{cause}, and {error}"),
+        }))
     }
 
     pub(super) fn describe_fault(&self) -> Option<String> {

@@ -201,8 +201,12 @@ impl Ring {
                 Err(panic) => Err(NodeError::GaveUp(format!("the node's main loop stopped: {panic}"))),
             };
 
-            let closed_error = network_at_exit.and_then(|network| network.closed_error());
-            ended_sender.send_replace(Some(closed_error.map_or(result, Err)));
+            let result = match network_at_exit {
+                Some(network) => network.final_result(result),
+                None => result,
+            };
+
+            ended_sender.send_replace(Some(result));
         });
 
         if initial_config::needs_comparison(&parts) {
@@ -512,6 +516,22 @@ impl Ring {
 
         machine.defer(crate::ring::StaleRecords::deleted(&stale));
         stale
+    }
+
+    /// Whether the key's owner is a sidecar without state. `None` if the owner is not known.
+    #[cfg(feature = "cli")]
+    pub(crate) fn is_owned_by_sidecar(&self, key: &[u8]) -> Option<bool> {
+        let owner = self.node_for(key)?;
+
+        self.shared_machine()?.lock().is_plain_sidecar(&owner)
+    }
+
+    /// Whether no member is known to be anything else than a sidecar without state.
+    #[cfg(feature = "cli")]
+    pub(crate) fn has_only_sidecars(&self) -> bool {
+        let peers = self.shared_machine().and_then(|machine| machine.lock().peer_services());
+
+        peers.iter().flatten().all(|(_, facts)| facts.is_plain_sidecar())
     }
 
     /// The facts that a member announces.

@@ -342,6 +342,14 @@ impl Machine {
         (!members.is_empty()).then_some(services)
     }
 
+    /// `None` if this incarnation of the member is not known.
+    #[cfg(feature = "cli")]
+    pub(crate) fn is_plain_sidecar(&self, id: &NodeId) -> Option<bool> {
+        let record = &self.state.view.members.get(&id.node)?.record;
+
+        (record.incarnation == id.incarnation).then(|| record.facts.service.is_plain_sidecar())
+    }
+
     /// The operations of the other members that are in the plan or have joined since it was written.
     pub(crate) fn live_peer_operations(&self) -> impl Iterator<Item = &str> {
         let view = &self.state.view;

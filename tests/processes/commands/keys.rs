@@ -22,7 +22,7 @@ async fn an_entry_is_set_found_at_its_owner_and_deleted() {
     keys_are_listed_counted_and_invalidated(&cluster).await;
     destructive_commands_name_the_ring(&cluster).await;
     a_wildcard_is_literal_and_gets_a_hint(&cluster).await;
-    json_after_a_comment_or_fence_is_stored_as_text_with_a_warning(&cluster).await;
+    json_after_a_comment_or_fence_is_stored_as_text(&cluster).await;
     a_request_may_name_its_consistency(&cluster).await;
     what_the_ring_refuses_is_a_usage_error(&cluster).await;
 }
@@ -294,11 +294,11 @@ async fn a_wildcard_is_literal_and_gets_a_hint(cluster: &Cluster) {
     run_cli(cluster, &["count", "--prefix", "wild:*"]).await.assert_says(&["1\n"]);
 }
 
-async fn json_after_a_comment_or_fence_is_stored_as_text_with_a_warning(cluster: &Cluster) {
+async fn json_after_a_comment_or_fence_is_stored_as_text(cluster: &Cluster) {
     for (command, value) in [("set", "// note\n{}"), ("set", "```json\n{}\n```"), ("mset", "# note\n[1]")] {
         let run = finish(cli_command(cluster, &[command, "pasted", "-"]), value).await;
 
-        assert!(run.code == Some(0) && run.err.contains("treating it as text"), "{value}: {run:?}");
+        assert_eq!(run.code, Some(0), "{value}: {run:?}");
         assert_eq!(cli_json(cluster, &["get", "pasted"]).await["value"], value);
     }
 }

@@ -14,6 +14,7 @@ mod frameworks;
 mod prepare;
 mod rate_limits;
 mod rolling_deploy;
+mod rust_peers;
 mod sidecar;
 mod stateful;
 mod stream_changes;

@@ -2,7 +2,7 @@
 openapi: 3.1.0
 info:
   title: nats-ring stateful worker
-  version: "0.8"
+  version: "0.9"
   description: The requests of a sidecar with --state to its worker. Later releases may add fields to them.
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
 

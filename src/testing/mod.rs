@@ -26,11 +26,11 @@
 //! #[async_trait]
 //! impl Service for HookRecorder {
 //!     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
-//!         self.lines.lock().push(format!("own {}", grants.len()));
+//!         self.lines.lock().unwrap().push(format!("own {}", grants.len()));
 //!         Ok(())
 //!     }
 //!     async fn on_release(&self, _: &[Grant], reason: Release) -> Result<(), BoxError> {
-//!         self.lines.lock().push(format!("{reason:?}"));
+//!         self.lines.lock().unwrap().push(format!("{reason:?}"));
 //!         Ok(())
 //!     }
 //!     async fn handle(&self, grant: &Grant, _: Request) -> Result<Bytes, ServiceError> {
@@ -62,13 +62,13 @@
 //!     ring.settled().await;
 //!     let reply = caller.call("key".into(), "read", Bytes::new(), Duration::from_secs(2)).await.unwrap();
 //!     assert_eq!((reply.node.as_str(), &reply.payload[..]), ("node-2", &b"epoch 2"[..]));
-//!     assert_eq!(*first.lines.lock(), ["own 1"]);
-//!     assert_eq!(*second.lines.lock(), ["own 1"]);
+//!     assert_eq!(*first.lines.lock().unwrap(), ["own 1"]);
+//!     assert_eq!(*second.lines.lock().unwrap(), ["own 1"]);
 //!
 //!     // A planned leave hands the partition off without waiting for the lease.
 //!     ring.add_node("node-3", Arc::new(HookRecorder::default())).await;
 //!     ring.leave("node-2").await.unwrap();
-//!     assert_eq!(*second.lines.lock(), ["own 1", "Handoff"]);
+//!     assert_eq!(*second.lines.lock().unwrap(), ["own 1", "Handoff"]);
 //! }
 //! ```
 //!

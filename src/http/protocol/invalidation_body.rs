@@ -42,7 +42,9 @@ pub(in crate::http) fn reject_filter_in_body(query: &str, body: &[u8]) -> Result
 }
 
 fn rejection(problem: &str) -> ApiError {
-    ApiError::bad_request(format!("invalidate: {problem}; select entries with \"prefix\" or \"tag\" in the URL"))
+    ApiError::bad_request(format!(
+        "invalidate: {problem}; send no body, and select entries with \"prefix\" or \"tag\" in the URL"
+    ))
 }
 
 /// The JSON parser bounds the depth of the recursion.

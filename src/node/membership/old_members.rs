@@ -128,7 +128,7 @@ mod tests {
         let (error, _) = check_beside("0.7.0+tags.wal", 1, "live", true).await;
         let error = error.unwrap();
 
-        assert!(error.contains("'old' runs release 0.7.0") && error.contains("upgrade all nodes to 0.8"), "{error}");
+        assert!(error.contains("'old' runs release 0.7.0") && error.contains("upgrade that node to 0.8"), "{error}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! The `nats-ring` program. Start at [`run`].
 //!
-//! Logs go to stderr. On failure, the last line is `nats-ring: <problem>: <remedy>` and the exit code is a [`Code`].
+//! Logs go to stderr. On failure, the last line is `nats-ring: <problem>: <remedy>` and the exit code is a `Code`.
 //!
 //! The sub-layers, each of which uses only earlier ones:
 //!

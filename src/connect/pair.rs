@@ -73,7 +73,7 @@ impl Connections {
     ///
     /// The caller must log the clients' events (server errors, dropped messages). Both clients should attempt to
     /// reconnect at least every sixth of the lease (`reconnect_delay_callback`), and `data` should have a
-    /// `subscription_capacity` of [`SUBSCRIPTION_CAPACITY`].
+    /// `subscription_capacity` of 65,536.
     ///
     /// # Errors
     /// [`ConnectError`] if the server is too old or has no JetStream.

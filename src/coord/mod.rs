@@ -1,7 +1,9 @@
 //! The coordination store: compare-and-set on keys, and an ordered watch.
 //!
-//! [`Store`] is the subset of JetStream KV that the ring needs. `nats` implements it and contains all JetStream quirks,
-//! and `mem` is an in-memory fake. One conformance suite runs against both. [`RecordWatcher`] keeps a watch open and
+//! Programs need only [`end_lease`], which takes a [`NatsStore`](nats::NatsStore).
+//!
+//! `Store` is the subset of JetStream KV that the ring needs. `nats` implements it and contains all JetStream quirks,
+//! and `mem` is an in-memory fake. One conformance suite runs against both. `RecordWatcher` keeps a watch open and
 //! decodes its records.
 //!
 //! *Metadata loss* is the deletion or rollback of the store. A watch reports it as a *reset*. `records` defines what is

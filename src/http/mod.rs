@@ -4,7 +4,7 @@
 //! `examples/cache_http.rs` is a complete program.
 //!
 //! Responses are JSON or a value as stored, and every error is `{"error":{"code","message"}}`. Key operations go to the
-//! key's owner through a [`CacheClient`](crate::cache::CacheClient). Everything else is served from a [`NodeView`].
+//! key's owner through a [`CacheClient`](crate::cache::CacheClient). Everything else is served from a `NodeView`.
 //!
 //! # Layout
 //! Each sub-layer uses only those listed before it.

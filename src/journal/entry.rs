@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::types::NodeName;
 
-/// One event in the journal. See [`Journal`](super::Journal) for an example.
+/// One event in the journal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JournalEntry {

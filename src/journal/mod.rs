@@ -3,7 +3,7 @@
 //!
 //! `entry` defines an entry and `query` the filters, and `reader` reads matching entries from the stream.
 //!
-//! Start at [`Journal`].
+//! Programs read it with [`Ring::journal`](crate::Ring::journal). Start at `Journal`.
 
 mod entry;
 mod query;

@@ -24,7 +24,7 @@ const READERS_MAX: usize = 4;
 /// Timeout for one page, including the wait for a permit.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A page of entries, oldest first. See [`Journal`] for an example.
+/// A page of entries, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct JournalPage {

@@ -1,7 +1,6 @@
 //! Requests between clients and nodes, over core NATS.
 //!
-//! An application makes a [`RoutedCall`] and gets a [`Reply`] or a [`CallError`]. [`traced`] and [`current_trace`]
-//! carry a W3C trace context along with its calls.
+//! An application makes a [`RoutedCall`] and gets a [`Reply`] or a [`CallError`].
 //!
 //! # Internals
 //! Start at `router` (the caller's side) and `server` (the owner's side). Two kinds of caller exist. A *native* caller

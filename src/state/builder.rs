@@ -235,7 +235,7 @@ impl<H: StateHandler> Stateful<H> {
     }
 
     /// Starts the node in an in-memory ring, whose own settings replace [`Stateful::data_dir`]. A published message is
-    /// sent as a request on the ring's [bus](crate::testing::TestRing::bus), and any response counts as stored.
+    /// sent as a request on the ring's in-memory bus, and any response counts as stored.
     ///
     /// # Errors
     /// As [`Stateful::start`].

@@ -68,7 +68,7 @@ impl Sub<Duration> for Time {
 
 /// A source of monotonic time.
 ///
-/// Use [`BootClock`] in production and [`ManualClock`] in unit tests.
+/// Use [`BootClock`] in production.
 ///
 /// # Examples
 /// ```

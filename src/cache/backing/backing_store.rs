@@ -40,7 +40,7 @@ pub(crate) const MAX_LOADED_AT_ONCE: usize = 100;
 /// ```
 #[async_trait]
 pub trait Loader: Send + Sync + 'static {
-    /// Loads up to [`MAX_LOADED_AT_ONCE`] keys and returns one result per key, in order; `None` if the key does not
+    /// Loads up to 100 keys and returns one result per key, in order; `None` if the key does not
     /// exist. An entry without a TTL gets the [`BackingStore`]'s.
     ///
     /// # Errors

@@ -124,7 +124,7 @@ impl CacheClient {
     ///
     /// # Errors
     /// Any routing error, or [`CallError::Service`] if the key, value, TTL or condition is invalid. The code is
-    /// [`PRECONDITION_FAILED`](crate::cache::PRECONDITION_FAILED) if the condition does not hold.
+    /// `precondition_failed` if the condition does not hold.
     pub async fn put(&self, key: Bytes, entry: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
         self.check_entry(&entry)?;
         let NewEntry { value, content_type, ttl } = entry;

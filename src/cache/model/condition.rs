@@ -32,14 +32,14 @@ pub(in crate::cache) const PERMIT_BIT: u64 = 1 << 63;
 pub enum Matching {
     /// Any existing entry.
     Any,
-    /// An entry with one of these versions. A request may list up to [`MAX_VERSIONS`].
+    /// An entry with one of these versions. A request may list up to 64.
     OneOf(Vec<Version>),
 }
 
 /// A request's precondition, with the semantics of HTTP's `If-Match` and `If-None-Match`. Unconditional by default.
 ///
 /// The owner evaluates the condition atomically with the write. If it does not hold, nothing is written and the
-/// request fails with the code [`PRECONDITION_FAILED`].
+/// request fails with the code `precondition_failed`.
 ///
 /// # Examples
 /// ```no_run
@@ -86,7 +86,7 @@ impl Condition {
     /// Evaluates the condition against the entry's current version, or `None` if there is no entry.
     ///
     /// # Errors
-    /// [`PRECONDITION_FAILED`], with the entry's actual state in the message.
+    /// `precondition_failed`, with the entry's actual state in the message.
     pub fn check(&self, current: Option<Version>) -> Result<(), ServiceError> {
         let matches = |matching: &Matching| match (matching, current) {
             (_, None) => false,

@@ -48,7 +48,7 @@ impl ContentType {
     /// Validates a caller's content type.
     ///
     /// # Errors
-    /// `bad_request` if it is not of the form `type/subtype`; `too_large` if it exceeds [`MAX_CONTENT_TYPE_BYTES`].
+    /// `bad_request` if it is not of the form `type/subtype`; `too_large` if it exceeds 255 bytes.
     pub fn new(text: &str) -> Result<Self, ServiceError> {
         if text == JSON {
             return Ok(Self::JSON);

@@ -96,7 +96,7 @@ fn jetstream_context(connection: &Connection) -> Context {
     connection.jetstream(API_TIMEOUT)
 }
 
-/// [`Store`] on a JetStream KV bucket.
+/// A ring's JetStream KV bucket.
 #[derive(Clone)]
 pub struct NatsStore {
     connection: Connection,

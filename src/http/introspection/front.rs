@@ -46,7 +46,7 @@ use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
 use crate::types::{NodeName, ReadFrom, RequestTotals};
 
-/// The [`NodeView`] of a cache node. See the [module's example](crate::http::front).
+/// The source of the status routes of a cache node. See the [module's example](crate::http::front).
 pub struct CacheNodeView {
     /// The node.
     pub ring: Ring,

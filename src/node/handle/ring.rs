@@ -459,7 +459,7 @@ impl Ring {
     /// Reads a page of the ring's journal, which includes the entries of all nodes.
     ///
     /// # Errors
-    /// As [`Journal::read`].
+    /// [`ServiceError`](crate::ServiceError) if the query is invalid, or the journal cannot be read.
     pub async fn journal(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
         let in_memory = || ServiceError::new(ErrorCode::NotFound, "a ring that runs without NATS has no journal");
         self.inner.journal.get().ok_or_else(in_memory)?.reader.read(query).await

@@ -11,7 +11,7 @@ use crate::types::RequestId;
 
 /// A call routed by key. Await it to send it.
 ///
-/// By default it times out after [`WRITE_TIMEOUT`], and is not retried if its outcome is unknown.
+/// By default it times out after 5 s, and is not retried if its outcome is unknown.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -40,7 +40,7 @@ impl<'a> RoutedCall<'a> {
         Self { caller, key: Bytes::copy_from_slice(key), operation, payload, resend: Resend::Never, timeout: None }
     }
 
-    /// Marks the call as read-only: its default timeout is [`READ_TIMEOUT`], and it is retried if no response arrives.
+    /// Marks the call as read-only: its default timeout is 5 s, and it is retried if no response arrives.
     /// A slow read can therefore run up to four times. On a stateful ring, use [`once`](Self::once) to run it once.
     pub fn read(self) -> Self {
         Self { resend: Resend::Read, ..self }

@@ -15,6 +15,7 @@ pub mod config {
     pub use crate::config::for_tests::*;
 }
 
+#[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
 pub mod consumer {
     pub use crate::consumer::for_tests::*;
 }
@@ -52,6 +53,7 @@ pub mod service {
     pub use crate::service::for_tests::*;
 }
 
+#[cfg(all(feature = "cli", feature = "guard-switches"))]
 pub mod state {
     pub use crate::state::for_tests::*;
 }

@@ -16,7 +16,7 @@ use nats_ring::internals::cache::MAX_VALUE_BYTES;
 use nats_ring::internals::service::{Gate, Validity};
 use nats_ring::service::{Form, Grant, Request, Service};
 use nats_ring::types::{BootClock, Clock, Epoch, FencingToken, Generation, Incarnation, NodeName, PartitionId};
-use tikv_jemalloc_ctl::{Access, AsName};
+use tikv_jemalloc_ctl::{Access, Name};
 use tikv_jemallocator::Jemalloc;
 use uuid::Uuid;
 
@@ -142,8 +142,11 @@ fn resident_memory_stays_within_1_2_times_the_bound_over_values_of_all_sizes() {
 fn jemalloc_accepts_the_decay_options() {
     nats_ring::cli::configure_allocator();
 
-    for decay in ["dirty_decay_ms", "muzzy_decay_ms"] {
-        let decay_ms: isize = format!("arenas.{decay}\0").name().read().unwrap();
-        assert_eq!(decay_ms, 0, "{decay}");
+    for option in [c"arenas.dirty_decay_ms", c"arenas.muzzy_decay_ms"] {
+        // SAFETY: both options are of the type `ssize_t`, and reading them has no effect.
+        #[allow(unsafe_code)]
+        let name = unsafe { Name::<isize>::from_c_str(option) }.unwrap();
+
+        assert_eq!(name.read().unwrap(), 0, "{option:?}");
     }
 }

@@ -8,16 +8,19 @@ use tokio_util::task::AbortOnDropHandle;
 use super::bucket::RingBucket;
 use super::config::{ConfigUpdate, update_config};
 use super::error::AdminError;
-use super::node_reports::{self, NodeReports};
-use super::types::{ConfigChange, DrainOptions, DrainSteps, Overview, Preview, Reason, RingEvents, Safety};
-use super::{drain, events, forget, overview, preview, safety};
-use crate::connect::Connection;
 #[cfg(feature = "cli")]
-use crate::coord::MemberFacts;
+use super::status_reports::{self, NodeReports};
+use super::types::{ConfigChange, DrainOptions, DrainSteps, Overview, Preview, Reason, RingEvents, Safety};
+use super::{drain, events, forget, node_reports, overview, preview, safety};
+use crate::connect::Connection;
+use crate::coord::Store;
 use crate::coord::nats::{NatsStore, bucket_name, bucket_probe};
-use crate::coord::{AnsweringStream, Store};
+#[cfg(feature = "cli")]
+use crate::coord::{AnsweringStream, MemberFacts};
 use crate::rpc::nats::NatsBus;
-use crate::rpc::{Bus, ConnectivityMonitor, Participant, RouteTable, subject};
+#[cfg(feature = "cli")]
+use crate::rpc::subject;
+use crate::rpc::{Bus, ConnectivityMonitor, Participant, RouteTable};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom, RingName};
 
 /// Default timeout of a command.
@@ -386,6 +389,7 @@ impl Admin {
 
     /// Finds a JetStream stream that captures these operations' subjects and replies in place of the nodes. Returns
     /// `None` if there is none or the lookup fails, for example for lack of permission.
+    #[cfg(feature = "cli")]
     pub(crate) async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
         let found = self.bucket.store.answering_stream(&subject::all(self.ring(), operations)).await;
         found.unwrap_or_else(|error| {
@@ -396,8 +400,9 @@ impl Admin {
 
     /// Queries the status of every live node in `overview`. Nodes that do not respond within a second are listed as
     /// silent.
+    #[cfg(feature = "cli")]
     pub(crate) async fn query_nodes(&self, overview: &Overview) -> NodeReports {
-        node_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
+        status_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
     }
 
     /// Whether all live nodes have stopped handling stream messages.

@@ -11,7 +11,7 @@
 //! - `projection`: the bytes that each node would hold after a change.
 //! - `config`: changes the configuration.
 //! - `forget`: declares that a dead node will not return.
-//! - `drain`, `node_reports`: requests that go directly to the nodes.
+//! - `drain`, `node_reports`, `status_reports`: requests that go directly to the nodes.
 
 mod bucket;
 mod bucket_view;
@@ -27,13 +27,16 @@ mod overview;
 mod preview;
 mod projection;
 mod safety;
+#[cfg(feature = "cli")]
+mod status_reports;
 mod types;
 
 pub use error::AdminError;
 pub use handle::Admin;
-pub(crate) use node_reports::{NodeReports, SuspendedNode};
 #[cfg(feature = "cli")]
 pub(crate) use projection::NodeProjection;
+#[cfg(feature = "cli")]
+pub(crate) use status_reports::{NodeReports, SuspendedNode};
 pub use types::{
     ConfigChange, ConfigView, DrainOptions, DrainStep, DrainSteps, NodeOverview, NodeShare, NodeState, Overview,
     OwnershipState, PartitionMove, PartitionOverview, Preview, Reason, ReservationOverview, RingEvent, RingEvents,

@@ -1,14 +1,12 @@
-//! Queries each live node for state that is not in the bucket: replica syncs in flight, suspension, and partitions that
-//! wait for a lost replica.
+//! Queries each live node for state that is not in the bucket: its status, its memory, and whether it has paused.
 //!
 //! A node that does not respond in time (frozen or isolated) is only listed as silent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use serde::Serialize;
 use serde::de::IgnoredAny;
 
 use super::bucket::{LeaseObservation, RingBucket};
@@ -19,74 +17,14 @@ use super::overview::overview;
 use super::projection::MemoryReports;
 use super::types::{NodeOverview, Overview};
 use crate::coord::{MemberState, PlanMember};
-use crate::rpc::status::{CatchUpProgress, LISTED_MAX, SHUTTING_DOWN, StatusAnswer, Suspended, WaitingPartition};
+use crate::rpc::status::{SHUTTING_DOWN, StatusAnswer};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, MEMORY_QUERY, Message, RequestError, WithLogProblem};
-use crate::types::{NodeId, NodeName, PartitionId, RingName, SharedSort};
+use crate::types::{NodeId, NodeName, RingName};
 
 /// Short, because nodes serve the status from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_QUERIES: usize = 64;
-
-/// A node whose lease has expired but that has not been evicted.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct SuspendedNode {
-    /// Node name.
-    pub node: NodeName,
-    /// Its behaviour while suspended.
-    #[serde(flatten)]
-    pub suspended: Suspended,
-}
-
-/// The combined status reports of the live nodes.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub(crate) struct NodeReports {
-    /// Replica syncs in flight.
-    pub copies_under_way: CatchUpProgress,
-    /// Suspended nodes.
-    pub suspended: Vec<SuspendedNode>,
-    /// Number of partitions that are waiting after losing all replicas.
-    pub waiting_partitions: usize,
-    /// The lowest-numbered waiting partitions.
-    pub waiting: Vec<WaitingPartition>,
-    /// Live nodes that did not respond.
-    pub silent: Vec<NodeName>,
-}
-
-impl NodeReports {
-    fn from_responses(responses: Vec<(NodeName, Option<StatusAnswer>)>) -> Self {
-        let mut combined = Self::default();
-        let mut syncs = Vec::new();
-        let mut waiting = BTreeMap::<PartitionId, WaitingPartition>::new();
-
-        for (node, response) in responses {
-            let Some(response) = response else {
-                combined.silent.push(node);
-                continue;
-            };
-
-            combined.suspended.extend(response.suspended.map(|suspended| SuspendedNode { node, suspended }));
-
-            // Every node counts the waiting partitions of the whole ring, some with a delay, so take the maximum and
-            // not the sum.
-            combined.waiting_partitions = combined.waiting_partitions.max(response.waiting_partitions);
-            waiting.extend(response.waiting.into_iter().map(|entry| (entry.partition, entry)));
-            syncs.push(response.copies_under_way);
-        }
-
-        combined.copies_under_way = CatchUpProgress::merge(syncs, LISTED_MAX);
-        combined.waiting = waiting.into_values().collect();
-        combined.silent.sort();
-        combined.suspended.shared_sort_by(|a, b| a.node.cmp(&b.node));
-
-        combined
-    }
-}
-
-/// Queries the live nodes of `overview` concurrently, each for the shorter of `timeout` and `STATUS_TIMEOUT`.
-pub(super) async fn collect(bus: &dyn Bus, ring: &RingName, timeout: Duration, overview: &Overview) -> NodeReports {
-    NodeReports::from_responses(query_live(bus, ring, timeout, overview).await)
-}
 
 /// Marks the members other than `node` that are waiting out their drain delay as draining, which the bucket does not
 /// show yet.
@@ -174,7 +112,7 @@ pub(super) async fn confirm_pause(bus: &dyn Bus, bucket: &RingBucket, view: &Buc
     futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).all(std::future::ready).await
 }
 
-async fn query_live(
+pub(super) async fn query_live(
     bus: &dyn Bus,
     ring: &RingName,
     timeout: Duration,
@@ -203,42 +141,4 @@ async fn query_node(
     }
 
     (node.node, status.ok())
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-    use crate::rpc::status::LossWait;
-
-    #[test]
-    fn combined_status_deduplicates_partitions_and_lists_silent_nodes() {
-        let name = |text: &str| NodeName::new(text).unwrap();
-        let waiting = |partition| WaitingPartition {
-            partition: PartitionId::new(partition),
-            waits: LossWait::until_empty_start(vec![name("x")], 7.5),
-        };
-
-        let response = |node: &str, suspended, partitions: &[u16]| StatusAnswer {
-            node: name(node),
-            start: 1,
-            phase: "active".to_owned(),
-            not_ready: None,
-            suspended,
-            copies_under_way: CatchUpProgress { learners: 2, ..CatchUpProgress::default() },
-            waiting_partitions: partitions.len(),
-            waiting: partitions.iter().copied().map(waiting).collect(),
-        };
-
-        let suspended = Suspended { serves_with_copies: true, remaining_seconds: 3.0 };
-        let reports = NodeReports::from_responses(vec![
-            (name("c"), None),
-            (name("b"), Some(response("b", Some(suspended), &[4, 9]))),
-            (name("a"), Some(response("a", None, &[4]))),
-        ]);
-
-        assert_eq!(reports.silent, [name("c")]);
-        assert_eq!(reports.suspended, [SuspendedNode { node: name("b"), suspended }]);
-        assert_eq!((reports.waiting_partitions, reports.waiting.len(), reports.copies_under_way.learners), (2, 2, 4));
-    }
 }

@@ -43,15 +43,20 @@ pub use client::lock::{LockError, LockGuard, LockOptions};
 pub use client::replicated_map::ReplicatedMap;
 pub use client::selection::{HotKey, KeysPage, Selection};
 pub use client::watch::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
+#[cfg(feature = "cli")]
 pub(crate) use model::condition::PRECONDITION_FAILED;
 pub use model::condition::{Condition, Matching};
 pub use model::content_type::ContentType;
 pub use model::limits::Limits;
-pub(crate) use model::limits::{MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key};
+#[cfg(feature = "cli")]
+pub(crate) use model::limits::MAX_VALUE_BYTES;
+#[cfg(feature = "http")]
+pub(crate) use model::limits::{MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, check_key};
 pub use model::replies::{
     AddReply, CacheEntry, ChangeReply, DeleteReply, EntryInfo, GetOrSetReply, GetReply, IncrementReply, InspectReply,
     NewEntry, SetReply,
 };
+#[cfg(feature = "http")]
 pub(crate) use model::tags::MAX_TAG_BYTES;
 pub use service::cache_service::{CacheConfig, CacheService, OPERATIONS};
 pub use service::repair::RepairStats;

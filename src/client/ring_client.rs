@@ -14,7 +14,7 @@ use super::routing::Routing;
 use crate::connect::{Connection, Nats, despite_elections};
 use crate::coord::nats::{NatsStore, bucket_probe};
 use crate::rpc::nats::NatsBus;
-use crate::rpc::{CallError, CallOptions, Caller, ConnectivityMonitor, OneCall, Reply, Resend, Route, RoutedCall};
+use crate::rpc::{CallError, CallOptions, Caller, ConnectivityMonitor, OneCall, Reply, Resend, RoutedCall};
 use crate::types::{BootClock, NodeId, PartitionCount, PartitionId, RandomSource, ReadFrom, RingName};
 
 /// Timeout for the initial load of the partition owners.
@@ -161,7 +161,8 @@ impl RingClient {
     }
 
     /// The last known owner and epoch of a partition, or `None` if it has no owner.
-    pub fn route(&self, partition: PartitionId) -> Option<Route> {
+    #[cfg(feature = "internals")]
+    pub fn route(&self, partition: PartitionId) -> Option<crate::rpc::Route> {
         self.inner.routing.router().table().route(partition)
     }
 

@@ -1,6 +1,8 @@
 //! Builds and interprets the subject transform that partitions a stream.
 
-use crate::types::{PartitionCount, PartitionId};
+#[cfg(feature = "cli")]
+use crate::types::PartitionCount;
+use crate::types::PartitionId;
 
 /// Marks the key's token in a [`KeyPattern`].
 const KEY_TOKEN: &str = "{key}";
@@ -85,11 +87,13 @@ impl KeyPattern {
     }
 
     /// The transform's source.
+    #[cfg(feature = "cli")]
     pub(super) fn source(&self) -> String {
         self.0.replace(KEY_TOKEN, "*")
     }
 
     /// The transform's destination: the partition, followed by the published subject.
+    #[cfg(feature = "cli")]
     pub(super) fn destination(&self, partitions: PartitionCount) -> String {
         let mut wildcards = 0;
         let mut key_wildcard = 0;

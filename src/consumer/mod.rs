@@ -86,6 +86,7 @@ pub(crate) use layout::{is_literal_token, is_subject_pattern};
 pub(crate) use operator::{LetterSelection, Redrive, StreamStatus, command_relay};
 pub(crate) use options::MESSAGE_TIMEOUT_MAX;
 pub use options::{StartPosition, StreamOptions};
+#[cfg(feature = "cli")]
 pub(crate) use prepared::setup::StreamSetup;
 pub(crate) use relay::origin::StreamOrigin;
 pub(crate) use relay::position::StreamPosition;
@@ -97,8 +98,7 @@ pub(crate) use startup::OpenedStream;
 pub(crate) use tasks::PartitionTasks;
 
 /// Exported as `internals::consumer`.
-#[cfg(feature = "internals")]
+#[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
 pub(crate) mod for_tests {
-    #[cfg(all(feature = "cli", feature = "testing", feature = "guard-switches"))]
     pub use crate::consumer::batch::simulated::SimulatedBatcher;
 }

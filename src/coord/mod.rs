@@ -35,10 +35,10 @@ pub use revoke::end_lease;
 #[cfg(feature = "cli")]
 pub(crate) use revoke::revoke_lease;
 pub(crate) use ring_config::RingConfig;
+#[cfg(feature = "cli")]
+pub(crate) use store::AnsweringStream;
 pub use store::StoreError;
-pub(crate) use store::{
-    AnsweringStream, CasError, Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream,
-};
+pub(crate) use store::{CasError, Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream};
 
 pub(crate) use crate::types::OnLoss;
 

@@ -24,14 +24,14 @@ mod server;
 mod ui;
 
 pub use handlers::AppState;
+#[cfg(feature = "cli")]
 pub(crate) use handlers::WatchHub;
 pub use introspection::front;
+#[cfg(feature = "cli")]
 pub(crate) use protocol::ApiError;
 pub use protocol::RequestLimits;
 #[cfg(feature = "cli")]
 pub(crate) use protocol::rights::{Rights, TokenRole};
-#[cfg(feature = "cli")]
-pub(crate) use protocol::state_json;
 #[cfg(feature = "cli")]
 pub(crate) use router::{Access, App, AppSlot, Login, NamedToken, TokenSet};
 pub use router::{BrowserPolicy, BrowserPolicyError, app};

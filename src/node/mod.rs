@@ -32,6 +32,10 @@ pub use crate::coord::StoreError;
 pub use crate::ring::Event;
 #[cfg(feature = "http")]
 pub(crate) use crate::ring::MemberChange;
+#[cfg(feature = "http")]
+pub(crate) use base::LaterAnswer;
+#[cfg(feature = "testing")]
+pub(crate) use base::NodeParts;
 #[cfg(feature = "testing")]
 pub(crate) use base::NodeSettings;
 pub use base::{
@@ -39,7 +43,6 @@ pub use base::{
     PartitionState, PartitionStatus, Phase, RejoinSettings, ReservationStatus, RingShape, ShortOfMemory, Status,
     Suspended,
 };
-pub(crate) use base::{LaterAnswer, NodeParts};
 pub use driver::NodeError;
 pub use handle::{NodeBuilder, Queries, Ring, StartError, WeakRing};
 pub use membership::MetaError;

@@ -103,8 +103,7 @@ pub(crate) use self::{
 };
 
 /// Exported as `internals::state`.
-#[cfg(feature = "internals")]
+#[cfg(all(feature = "cli", feature = "guard-switches"))]
 pub(crate) mod for_tests {
-    #[cfg(all(feature = "cli", feature = "guard-switches"))]
     pub use crate::state::backup::simulated::SimulatedBackup;
 }

@@ -4,6 +4,9 @@
 //! feature `guard-switches`, which only the crate's own tests enable, a thread can disable rules for itself
 //! (`without`), and the simulation must then detect a violation. `tests/sim/guards.md` lists the results.
 
+// Only the switches list the guards, and some guards belong to an optional feature.
+#![cfg_attr(not(feature = "guard-switches"), allow(dead_code, unreachable_pub))]
+
 macro_rules! guards {
     ($($(#[doc = $doc:literal])+ $name:ident = $text:literal,)+) => {
         /// A protocol rule that a guarantee depends on.

@@ -42,6 +42,7 @@ pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, ResponseTimes, SendWin
 pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
 pub(crate) use host_clocks::HostClocks;
+#[cfg(feature = "cli")]
 pub(crate) use ids::NAME_MAX_BYTES;
 pub use ids::{
     Epoch, FencingToken, Generation, Incarnation, InvalidName, NodeId, NodeName, PartitionCount, PartitionId, RingName,
@@ -88,6 +89,7 @@ pub use version::{Version, VersionError};
 pub(crate) mod for_tests {
     pub use crate::types::time::ManualClock;
 
+    #[cfg(feature = "guard-switches")]
     pub mod guard {
         pub use crate::types::guard::{Guard, without};
     }

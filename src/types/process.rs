@@ -67,6 +67,7 @@ impl Process {
     }
 
     /// A simulated process, which can be frozen and killed.
+    #[cfg(any(feature = "testing", test))]
     pub(crate) fn simulated() -> Self {
         Self { control: Some(Arc::default()) }
     }
@@ -137,11 +138,13 @@ impl Process {
     }
 
     /// Ends [`Process::freeze`].
+    #[cfg(any(feature = "testing", test))]
     pub(crate) fn thaw(&self) {
         self.set_mode(RunMode::Running);
     }
 
     /// Stops or resumes only the main loop. No effect on the real process.
+    #[cfg(any(feature = "testing", test))]
     pub(crate) fn set_wedged(&self, wedged: bool) {
         let Some(control) = &self.control else { return };
         control.state().wedged = wedged;
@@ -155,6 +158,7 @@ impl Process {
     }
 
     /// The number of live tasks. Always zero for the real process, which does not count them.
+    #[cfg(any(feature = "testing", test))]
     pub(crate) fn tasks(&self) -> usize {
         self.control.as_ref().map_or(0, |control| control.state().tasks.len())
     }

@@ -10,6 +10,7 @@ pub(crate) const MAX_KEY_BYTES: usize = 1024;
 /// Longest accepted value in bytes, if the NATS server's `max_payload` allows it.
 pub const MAX_VALUE_BYTES: usize = 768 * 1024;
 /// Maximum number of commands in a JSON batch.
+#[cfg(feature = "http")]
 pub(crate) const MAX_BATCH: usize = 10_000;
 /// Longest accepted time to live, in seconds: ten years.
 pub(crate) const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;

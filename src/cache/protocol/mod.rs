@@ -20,6 +20,7 @@ pub(super) mod keyed;
 pub(crate) mod misnamed_fields;
 pub(crate) mod misspellings;
 pub(super) mod native;
+#[cfg(feature = "http")]
 pub(crate) mod plain;
 pub(super) mod refill;
 pub(super) mod subjects;

@@ -14,9 +14,9 @@ use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, one_line};
 use crate::cli::common::signals::Signals;
-use crate::http::state_json;
 use crate::rpc::CallError;
 use crate::service::ServiceError;
+use crate::sidecar::api::state_json;
 use crate::state::{
     EventKind, JobReport, JobStage, KeyReport, ReplyEvent, STATE_KIND, StateClient, TurnSummary, WaitingWork,
 };

@@ -8,6 +8,7 @@ mod durable;
 pub(super) mod identity;
 pub(super) mod partition;
 mod reader;
+#[cfg(feature = "cli")]
 pub(super) mod setup;
 pub(super) mod shared;
 mod suitability;

@@ -13,8 +13,6 @@ mod limits;
 pub(crate) mod parameters;
 pub(super) mod response;
 pub(crate) mod rights;
-#[cfg(feature = "cli")]
-pub(crate) mod state_json;
 
 pub(crate) use body::{BodyReader, RequestBody};
 pub(crate) use error::ApiError;

@@ -67,6 +67,7 @@ impl Ring {
     }
 
     /// If the partition has no replica that can take over, what it waits for. Otherwise `None`.
+    #[cfg(feature = "http")]
     pub(crate) fn waits(&self, partition: PartitionId) -> Option<LossWait> {
         if !self.inner.shape.partitions.contains(partition) {
             return None;

@@ -22,6 +22,7 @@ use crate::node::events::EventSender;
 use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_sync_lookup, initial_config, meta};
 use crate::node::persistence::{PersistenceAlert, RetainedCell};
 use crate::ring::Event;
+#[cfg(feature = "http")]
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
     Bus, CallError, CallOptions, Caller, OneCall, Reply, Route, RouteTable, RoutedCall, Router, RouterParts,
@@ -452,6 +453,7 @@ impl Ring {
     }
 
     /// The ring's default read preference at *eventual* consistency.
+    #[cfg(feature = "http")]
     pub(crate) fn reads_from(&self) -> ReadFrom {
         self.inner.router.table().read_preference()
     }
@@ -473,6 +475,7 @@ impl Ring {
     }
 
     /// Messages dropped because a subscription's reader was too slow.
+    #[cfg(feature = "http")]
     pub(crate) fn dropped_messages(&self) -> u64 {
         self.inner.parts.bus.dropped()
     }
@@ -498,6 +501,7 @@ impl Ring {
 
     /// Whether a request from this node to itself over NATS completes in time. This is the only quick way to detect a
     /// half-open connection, which gives neither responses nor errors.
+    #[cfg(feature = "http")]
     pub(crate) async fn reaches_itself(&self, timeout: Duration) -> bool {
         let machine = self.shared_machine();
         let Some(me) = machine.and_then(|machine| machine.lock().id()) else { return false };

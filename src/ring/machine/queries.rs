@@ -119,6 +119,7 @@ impl Machine {
         takeover::all_waits(&self.state)
     }
 
+    #[cfg(any(feature = "http", test))]
     pub(crate) fn partition_wait(&self, partition: PartitionId) -> Option<PartitionWait> {
         takeover::wait_of(&self.state, partition)
     }

@@ -69,8 +69,10 @@ pub(crate) use owner_span::OwnerSpan;
 pub use parts::ServerLimits;
 pub(crate) use parts::ServerParts;
 use resends::RunningAttempts;
+#[cfg(feature = "http")]
+pub(crate) use response::error_body;
 pub(crate) use response::{LARGE_RESPONSE_BYTES, relayed_response, respond_plain};
-pub(crate) use response::{Refusal, ResponseTarget, error_body, plain_message};
+pub(crate) use response::{Refusal, ResponseTarget, plain_message};
 use waiting::WaitingResponse;
 use wind_down::{PendingCalls, WindDown, begin_wind_down};
 pub(crate) use work_queue::{QueueConsumer, WorkQueue};

@@ -74,6 +74,7 @@ impl Refusal {
     }
 
     /// The message without a verdict or advice.
+    #[cfg(feature = "http")]
     pub(crate) fn cause(&self) -> &str {
         match self {
             Self::Service(error) => error.cause(),

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::calls::{CALL_PREFIX, worker_response};
+use super::state_json;
 use super::watch_limit::WatchLimit;
 use crate::cache::check_key;
 use crate::cache::json::{BodyOptions, strip_bom};
@@ -24,7 +25,6 @@ use crate::http::protocol::headers::reject_encoded;
 use crate::http::protocol::parameters::{self, bool_parameter, key_in_path, key_in_query, parameter, reject_unknown};
 use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
-use crate::http::state_json;
 use crate::metrics::Metrics;
 use crate::node::Ring;
 use crate::service::{Service, ServiceError};

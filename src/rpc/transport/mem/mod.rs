@@ -31,6 +31,7 @@ use crate::types::{Process, RandomSource};
 use delivery::DeliveryQueue;
 pub use delivery::{BusFaultCounts, BusFaults};
 use routed::{INBOX_PREFIX, Routed};
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub))] // Only `testing` shapes a link.
 pub use shaping::{LinkShape, Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
 

@@ -31,8 +31,9 @@ use crate::types::{Process, RandomSource};
 use delivery::DeliveryQueue;
 pub use delivery::{BusFaultCounts, BusFaults};
 use routed::{INBOX_PREFIX, Routed};
-#[cfg_attr(not(feature = "testing"), allow(unreachable_pub))] // Only `testing` shapes a link.
-pub use shaping::{LinkShape, Pipe, ShapedLink};
+#[cfg(feature = "testing")]
+pub use shaping::LinkShape;
+pub(crate) use shaping::{Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
 
 /// The NATS server's default.

@@ -32,19 +32,19 @@ fn read(file: &Path) -> Result<String, String> {
     let text = text_file::read(file).map_err(|error| format!("'{}': {error}", text_file::name(file)))?;
 
     // A bundle of concatenated files has their byte order marks inside, and the parser would skip the next block.
-    Ok(text.replace('\u{feff}', ""))
+    // The file before a mark may lack its last newline.
+    Ok(text.replace('\u{feff}', "\n"))
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn a_bundle_of_files_with_byte_order_marks_has_all_their_certificates() {
-        let saved =
-            |content| format!("\u{feff}-----BEGIN CERTIFICATE-----\r\n{content}\r\n-----END CERTIFICATE-----\r\n");
+        let saved = |content| format!("\u{feff}-----BEGIN CERTIFICATE-----\r\n{content}\r\n-----END CERTIFICATE-----");
         let bundle = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&bundle, saved("AAAA") + &saved("AQID")).unwrap();
+        std::fs::write(&bundle, saved("AAAA") + "\r\n" + &saved("AQID") + &saved("BAUG")).unwrap();
 
         let certificates = super::certificates(bundle.path()).unwrap();
-        assert_eq!(Vec::from_iter(certificates.iter().map(|der| der.to_vec())), [[0, 0, 0], [1, 2, 3]]);
+        assert_eq!(Vec::from_iter(certificates.iter().map(|der| der.to_vec())), [[0, 0, 0], [1, 2, 3], [4, 5, 6]]);
     }
 }

@@ -43,7 +43,8 @@ pub(in crate::http) fn reject_filter_in_body(query: &str, body: &[u8]) -> Result
 
 fn rejection(problem: &str) -> ApiError {
     ApiError::bad_request(format!(
-        "invalidate: {problem}; send no body, and select entries with \"prefix\" or \"tag\" in the URL"
+        "invalidate: {problem}; select entries with \"prefix\" or \"tag\" in the URL. A request without a body \
+         deletes all of them, and GET /v1/count only counts them"
     ))
 }
 

@@ -68,14 +68,10 @@ impl NodeNetwork {
 
     /// The node's result, given that of its main task. A NATS client that has stopped makes it an error.
     pub(super) fn final_result(&self, result: Result<(), NodeError>) -> Result<(), NodeError> {
-        let Some(connection) = self.connections.closed_connection() else { return result };
-        let cause = format!("the NATS client of the connection '{connection}' has closed or panicked");
-
-        // The main task's error may report lost data.
-        Err(NodeError::GaveUp(match result {
-            Ok(()) => cause,
-            Err(error) => format!("{cause}, and {error}"),
-        }))
+        match self.connections.closed_connection() {
+            Some(connection) => Err(closed_client_error(connection, result)),
+            None => result,
+        }
     }
 
     pub(super) fn describe_fault(&self) -> Option<String> {
@@ -126,5 +122,28 @@ impl Participant for RingMember {
     fn fellow_replicas(&self) -> Vec<Vec<NodeId>> {
         let machine = self.view.borrow().machine.clone();
         machine.map(|machine| machine.lock().fellow_replicas()).unwrap_or_default()
+    }
+}
+
+/// Includes the error of the main task, which may report lost data.
+fn closed_client_error(connection: &str, main_result: Result<(), NodeError>) -> NodeError {
+    let cause = format!("the NATS client of the connection '{connection}' has closed or panicked");
+
+    NodeError::GaveUp(match main_result {
+        Ok(()) => cause,
+        Err(error) => format!("{cause}, and {error}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_client_does_not_hide_the_error_of_the_main_task() {
+        let main_error = NodeError::GaveUp("cannot save the replicas".to_owned());
+        let error = closed_client_error("data", Err(main_error)).to_string();
+
+        assert!(error.contains("'data' has closed") && error.contains("cannot save the replicas"), "{error}");
     }
 }

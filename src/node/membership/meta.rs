@@ -68,7 +68,7 @@ pub enum MetaError {
     /// A running member's release is too old to share a ring with this one.
     #[error(
         "node '{node}' runs release {release}, which cannot share a ring with this release: upgrade that node to \
-         {major}.{minor} first, or stop it if its data is replicated or on disk",
+         {major}.{minor} first",
         major = OLDEST_PEER_RELEASE.0,
         minor = OLDEST_PEER_RELEASE.1
     )]

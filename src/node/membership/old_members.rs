@@ -128,7 +128,9 @@ mod tests {
         let (error, _) = check_beside("0.7.0+tags.wal", 1, "live", true).await;
         let error = error.unwrap();
 
-        assert!(error.contains("'old' runs release 0.7.0") && error.contains("upgrade that node to 0.8"), "{error}");
+        assert!(error.contains("'old' runs release 0.7.0"), "{error}");
+        // No advice to stop the node, which may have the last replica.
+        assert!(error.ends_with("upgrade that node to 0.8 first"), "{error}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -174,7 +174,10 @@ fn not_acquired(name: &str, error: LockError) -> CliError {
         LockError::Held => CliError::new(Code::TryAgain, "it has another holder: try again, or raise --wait"),
         LockError::NotALock => CliError::new(Code::Usage, format!("{error}: choose another name")),
         LockError::Call(error) => match call_failure(error) {
-            failure if failure.code == Code::Usage => failure,
+            failure if failure.code == Code::Usage => {
+                let advice = "check the name, and use a ring without workers";
+                CliError::new(Code::Usage, format!("{}; {advice}", failure.message))
+            }
             failure => CliError::new(Code::NoRing, failure.message),
         },
         error => CliError::new(Code::NoRing, format!("{error}: try again, or raise --ttl")),

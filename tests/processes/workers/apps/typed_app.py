@@ -116,7 +116,8 @@ def decide(turn: Turn, response: Response) -> Result:
 
     response.status_code = turn.body.status
     response.headers["Location"] = "/carts/7"
-    response.headers["X-Owner"] = "José"
+    # FastAPI encodes a header as Latin-1.
+    response.headers["X-Owner"] = "José" if turn.key == "latin" else "José".encode().decode("latin-1")
     return Result(state=Cart(), reply="created")
 
 

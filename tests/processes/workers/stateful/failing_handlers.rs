@@ -258,7 +258,7 @@ async fn the_hangs_of_a_timer_count_across_owners_and_a_repair_ends_its_hold() {
 }
 
 #[tokio::test]
-async fn a_204_has_no_length_and_a_header_may_have_any_letters() {
+async fn a_204_has_no_length_and_a_header_may_have_any_letters_in_utf_8() {
     let ring = start(1, "--pass-status --pass-headers X-Owner", FASTAPI).await;
     let decide = async |status| ring.call("w1", "decide", &json!({ "key": "a", "status": status })).await;
 
@@ -267,6 +267,10 @@ async fn a_204_has_no_length_and_a_header_may_have_any_letters() {
     assert!(empty.headers.get("content-length").is_none_or(|length| length == "0"), "{:?}", empty.headers);
 
     assert_eq!(decide(201).await.headers["x-owner"].as_bytes(), "José".as_bytes());
+
+    let latin = ring.call("w1", "decide", &json!({ "key": "latin", "status": 201 })).await;
+    assert_error(&latin, "internal", "is not UTF-8: percent-encode its value");
+    assert_eq!(ring.state("w1", "latin").await, Value::Null);
 }
 
 #[tokio::test]

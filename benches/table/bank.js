@@ -12,7 +12,6 @@ const HEALTH = {
   reads: ["balance"],
   internal: ["credit", "fail"],
   jobs: { empty: 64, parked: 4000, stream: 100 },
-  nulls: "ignore",
 };
 const STRAY_SEND = { key: "failing", operation: "fail", body: "x".repeat(1000) };
 const PARKED_JOB = { operation: "parked", timeout: 86_400 };
@@ -41,7 +40,7 @@ function handle(path, { id, state, body, jobs }) {
 
   if (path === "/job/empty") {
     if (body.at) delays.push(microseconds() - body.at);
-    return {};
+    return { result: null };
   }
 
   if (path === "/call/credit" || path === "/message" || path === "/result") {
@@ -70,7 +69,7 @@ async function streamProgress(response, count) {
     await sleep(PROGRESS_INTERVAL_MS);
   }
 
-  response.end("{}");
+  response.end(JSON.stringify({ result: null }));
 }
 
 createServer(async (request, response) => {

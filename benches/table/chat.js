@@ -2,7 +2,7 @@
 const { createServer } = require("node:http");
 const { text } = require("node:stream/consumers");
 
-const HEALTH = { operations: ["say"], reads: ["messages"], nulls: "ignore" };
+const HEALTH = { operations: ["say"], reads: ["messages"] };
 const totals = { reads: 0 };
 
 /** @typedef {{id: string, text: string}} Entry */

@@ -84,7 +84,7 @@ paths:
         content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/MessageTurn" } } } }
       responses:
         "200":
-          description: One result for each message. Results are matched by key, or by position if they have no keys
+          description: One result for each message, with its key, in any order
           content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/TurnResult" } } } }
 
 components:
@@ -105,15 +105,12 @@ components:
           type: [object, "null"]
           additionalProperties: { type: integer }
           description: The operations of jobs, each with the number that this worker runs at once
-        results:
-          type: [string, "null"]
-          description: Set this to "required", so that a job succeeds only if its response has a result
         batch: { type: [integer, "null"], description: The largest batch of messages that the worker takes }
         messages_per_turn:
           type: [integer, "null"]
           minimum: 1
           maximum: 1000
-          description: Asks for a list of up to this many of a key's messages in each turn. Needs release 0.8
+          description: Asks for a list of up to this many of a key's messages in each turn
         nulls:
           type: string
           enum: [ignore]
@@ -244,7 +241,7 @@ components:
       properties:
         key:
           type: [string, "null"]
-          description: Repeats the turn's key, so that the results of a batch can have any order. Needs release 0.7
+          description: Repeats the turn's key. Each result of a batch needs it
           # Release 0.6 rejects even a null here, so these make oapi-codegen's and Spring's types omit an unset key.
           x-omitempty: true
           x-jackson-json-include-policy: NON_NULL

@@ -52,7 +52,8 @@ else:
     client = openai.AsyncOpenAI(base_url=f"http://127.0.0.1:{os.environ['PORT']}/scripted", api_key="-", max_retries=0)
 
 
-class Exchange(BaseModel):
+# During a deploy, newer code may have added fields to the state. Without `extra`, this code would erase them.
+class Exchange(BaseModel, extra="allow"):
     question: str
     # The model's calls of tools and their results, in the form that the model takes.
     tool_messages: list[Json] = []
@@ -62,7 +63,7 @@ class Exchange(BaseModel):
     id: str | None = None
 
 
-class Conversation(BaseModel):
+class Conversation(BaseModel, extra="allow"):
     exchanges: list[Exchange]
     # Earlier exchanges are in the keys `<key>/1`, `<key>/2` and so on.
     pages: int = 0
@@ -103,7 +104,7 @@ class ResultTurn(Turn):
 @app.get("/health")
 async def health() -> Json:
     operations = {"operations": ["ask", "stop"], "reads": ["view"], "internal": ["archive"]}
-    return {**operations, "jobs": {"model": 50, "tools": 50}, "nulls": "ignore", "results": "required"}
+    return {**operations, "jobs": {"model": 50, "tools": 50}}
 
 
 def size_of(value: Any) -> int:

@@ -82,27 +82,28 @@ function view({ state }: Call<Lot>): Result<never> {
 }
 
 function reserve({ state, from: lot, body: amount }: Sent<Account, number>): Result<Account> {
-  const { free, reserved, won } = state ?? NEW_ACCOUNT;
-  if (amount > free) return { state: { free, reserved, won, notice: `You cannot afford ${amount}.` } };
+  const account = state ?? NEW_ACCOUNT;
+  if (amount > account.free) return { state: { ...account, notice: `You cannot afford ${amount}.` } };
 
   return {
-    state: { free: free - amount, reserved: reserved + amount, won, notice: "" },
+    state: { ...account, free: account.free - amount, reserved: account.reserved + amount, notice: "" },
     send: [{ key: lot, operation: "offer", body: amount }],
   };
 }
 
 function release({ state, body: amount }: Sent<Account, number>): Result<Account> {
-  const { free, reserved, won } = state ?? NEW_ACCOUNT;
+  const account = state ?? NEW_ACCOUNT;
   const notice = `Your bid of ${amount} was refunded.`;
 
-  return { state: { free: free + amount, reserved: reserved - amount, won, notice } };
+  return { state: { ...account, free: account.free + amount, reserved: account.reserved - amount, notice } };
 }
 
 function pay({ state, body: { to, amount } }: Sent<Account, { to: string; amount: number }>): Result<Account> {
-  const { free, reserved, won } = state ?? NEW_ACCOUNT;
+  const account = state ?? NEW_ACCOUNT;
+  const notice = `You won, and paid ${amount}.`;
 
   return {
-    state: { free, reserved: reserved - amount, won: won + 1, notice: `You won, and paid ${amount}.` },
+    state: { ...account, reserved: account.reserved - amount, won: account.won + 1, notice },
     send: [{ key: to, operation: "earn", body: amount }],
   };
 }

@@ -143,11 +143,9 @@ export interface components {
             jobs?: {
                 [key: string]: number;
             } | null;
-            /** @description Set this to "required", so that a job succeeds only if its response has a result */
-            results?: string | null;
             /** @description The largest batch of messages that the worker takes */
             batch?: number | null;
-            /** @description Asks for a list of up to this many of a key's messages in each turn. Needs release 0.8 */
+            /** @description Asks for a list of up to this many of a key's messages in each turn */
             messages_per_turn?: number | null;
             /**
              * @description Makes a null in a result the same as an omitted field, as generated types need
@@ -276,7 +274,7 @@ export interface components {
             };
         };
         TurnResult: {
-            /** @description Repeats the turn's key, so that the results of a batch can have any order. Needs release 0.7 */
+            /** @description Repeats the turn's key. Each result of a batch needs it */
             key?: string | null;
             /** @description Replaces the state */
             state?: unknown;
@@ -483,7 +481,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description One result for each message. Results are matched by key, or by position if they have no keys */
+            /** @description One result for each message, with its key, in any order */
             200: {
                 headers: {
                     [name: string]: unknown;

@@ -23,7 +23,7 @@ function meter({ key, state, messages }) {
 
 /** @type {(request: import("node:http").IncomingMessage) => Promise<unknown>} */
 async function handle(request) {
-  if (request.url === "/health") return { messages_per_turn: 500, batch: 500, nulls: "ignore" };
+  if (request.url === "/health") return { messages_per_turn: 500, batch: 500 };
 
   const turns = /** @type {Turn[]} */ (await json(request));
   return turns.map(meter);

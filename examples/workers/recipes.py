@@ -45,7 +45,7 @@ def append(turn: Json) -> Json:
     pages = history["pages"] + 1
     page = {"key": f"{turn['key']}/{pages}", "operation": "store", "body": entries[:count]}
 
-    return {"state": {"pages": pages, "entries": entries[count:]}, "send": [page]}
+    return {"state": {**history, "pages": pages, "entries": entries[count:]}, "send": [page]}
 
 
 def store(turn: Json) -> Json:
@@ -129,10 +129,11 @@ def work(job: Json) -> Json:
 
 
 def set_status(turn: Json) -> Json:
-    previous = turn["state"]["version"] if turn["state"] else 0
-    order = {"status": turn["body"]["status"], "version": max(previous + 1, time.time_ns() // 1000)}
+    order = turn["state"] or {"version": 0}
+    change = {"status": turn["body"]["status"], "version": max(order["version"] + 1, time.time_ns() // 1000)}
+    summary = {"subject": "summaries.orders", "body": {"key": turn["key"], **change}}
 
-    return {"state": order, "publish": [{"subject": "summaries.orders", "body": {"key": turn["key"], **order}}]}
+    return {"state": {**order, **change}, "publish": [summary]}
 
 
 def here(turn: Json) -> Json:
@@ -181,7 +182,8 @@ def on_message(turn: Json) -> Json:
     body = turn.get("body")
 
     if not isinstance(body, dict) or "check" not in body:
-        return {"state": {"heartbeats": device["heartbeats"] + 1, "checks": 0}, "timers": {"silence": SILENCE_SECONDS}}
+        heard = {**device, "heartbeats": device["heartbeats"] + 1, "checks": 0}
+        return {"state": heard, "timers": {"silence": SILENCE_SECONDS}}
 
     if body["check"] != device["heartbeats"]:
         return {}
@@ -216,8 +218,6 @@ def health() -> Json:
         "reads": [handler.__name__ for handler in READS],
         "internal": [handler.__name__ for handler in SENDS],
         "jobs": {"deliver": 16, "work": 16},
-        "nulls": "ignore",
-        "results": "required",
     }
 
 

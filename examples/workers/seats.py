@@ -20,7 +20,8 @@ HOLDS_MAX = 64
 app = FastAPI()
 
 
-class Seat(BaseModel):
+# During a deploy, newer code may have added fields to the state. Without `extra`, this code would erase them.
+class Seat(BaseModel, extra="allow"):
     customer: str
     is_sold: bool
 
@@ -51,7 +52,7 @@ def event(kind: str, row: Row, seat: str, customer: str) -> dict[str, object]:
 
 @app.get("/health")
 def health() -> dict[str, object]:
-    return {"operations": ["hold", "buy"], "reads": ["seats"], "nulls": "ignore"}
+    return {"operations": ["hold", "buy"], "reads": ["seats"]}
 
 
 @app.post("/call/hold")
@@ -71,10 +72,11 @@ def hold(call: Call) -> dict[str, object]:
 def buy(call: Call) -> dict[str, object]:
     seats = call.state or {}
     name = call.body.seat
-    if seats.get(name) != Seat(customer=call.body.customer, is_sold=False):
+    seat = seats.get(name)
+    if seat is None or seat.is_sold or seat.customer != call.body.customer:
         raise HTTPException(409, "the customer does not hold this seat")
 
-    seats[name].is_sold = True
+    seat.is_sold = True
     sale = event("sold", call, name, call.body.customer)
 
     return {"state": seats, "clear": [f"timer:{name}"], "publish": [sale], "reply": {"sold": name}}

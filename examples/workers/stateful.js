@@ -9,7 +9,7 @@ const { text } = require("node:stream/consumers");
 
 /** @type {(path: string, turn: Turn) => [number, unknown]} */
 function handle(path, { state, body }) {
-  if (path === "/health") return [200, { operations: ["add", "reset"], nulls: "ignore", batch: 500 }];
+  if (path === "/health") return [200, { operations: ["add", "reset"], batch: 500 }];
   if (path === "/call/reset") return [200, { clear: ["state"] }];
   if (!Number.isSafeInteger(body?.by)) return [400, "by must be an integer"];
 

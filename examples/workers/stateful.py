@@ -16,7 +16,7 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
-        self.respond(200, {"operations": ["add", "reset"], "nulls": "ignore"})
+        self.respond(200, {"operations": ["add", "reset"]})
 
     def do_POST(self) -> None:
         turn = json.loads(self.rfile.read(int(self.headers["Content-Length"])))

@@ -5,7 +5,7 @@ const express = require("express");
 
 const app = express().use(express.json());
 
-app.get("/health", (_, response) => response.json({ operations: ["add", "reset"], nulls: "ignore" }));
+app.get("/health", (_, response) => response.json({ operations: ["add", "reset"] }));
 
 app.post("/call/add", (request, response) => {
   /** @type {{state: number | null, body?: {by?: unknown}}} */

@@ -10,7 +10,7 @@ app = Flask(__name__)
 
 @app.get("/health")
 def health() -> dict[str, object]:
-    return {"operations": ["add", "reset"], "nulls": "ignore"}
+    return {"operations": ["add", "reset"]}
 
 
 @app.post("/call/add")

@@ -8,7 +8,8 @@ package main
 
 import (
 	"cmp"
-	"encoding/json"
+	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"fmt"
 	"log"
 	"net/http"
@@ -26,6 +27,9 @@ type trip struct {
 	City   string `json:"city"`
 	Status string `json:"status"` // booking, booked, cancelling or cancelled
 	Reason string `json:"reason,omitempty"`
+
+	// During a deploy, newer code may have added fields to the state. Without this, they would be erased.
+	Unknown jsontext.Value `json:",embed"`
 }
 
 // The body of a call or job.
@@ -36,12 +40,12 @@ type step struct {
 
 // The fields of all requests that this worker gets.
 type request struct {
-	Key       string
-	State     *trip
-	Body      step
-	Operation string
-	Result    bool // whether the item is booked
-	Error     string
+	Key       string `json:"key"`
+	State     *trip  `json:"state"`
+	Body      step   `json:"body"`
+	Operation string `json:"operation"`
+	Result    bool   `json:"result"` // whether the item is booked
+	Error     string `json:"error"`
 }
 
 func book(turn request) (object, error) {
@@ -134,7 +138,7 @@ func callAgency(method string) func(request) (object, error) {
 func handle(path string, handler func(request) (object, error)) {
 	http.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) {
 		var decoded request
-		if err := json.NewDecoder(r.Body).Decode(&decoded); err != nil {
+		if err := json.UnmarshalRead(r.Body, &decoded); err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
 		}
@@ -145,18 +149,16 @@ func handle(path string, handler func(request) (object, error)) {
 			return
 		}
 
-		json.NewEncoder(w).Encode(response)
+		json.MarshalWrite(w, response)
 	})
 }
 
 func main() {
 	http.HandleFunc("/health", func(w http.ResponseWriter, _ *http.Request) {
-		json.NewEncoder(w).Encode(object{
+		json.MarshalWrite(w, object{
 			"operations": []string{"book"},
 			"reads":      []string{"status"},
 			"jobs":       object{"reserve": 100, "cancel": 100},
-			"nulls":      "ignore",
-			"results":    "required",
 		})
 	})
 

@@ -12,9 +12,14 @@ from pydantic import BaseModel, Field
 app = FastAPI()
 
 
-class Wallet(BaseModel):
+# During a deploy, newer code may have added fields to the state. Without `extra`, this code would erase them.
+class Wallet(BaseModel, extra="allow"):
     # With a default, a state of another shape would be read as an empty wallet, and overwritten.
     balance: int = Field(strict=True)
+
+
+class Balance(BaseModel):
+    balance: int
 
 
 class Deposit(BaseModel):
@@ -50,7 +55,7 @@ class Send(BaseModel):
 
 class Result(BaseModel):
     state: Wallet | None = None
-    reply: Wallet | None = None
+    reply: Balance | None = None
     send: list[Send] | None = None
     clear: list[str] | None = None
 
@@ -70,7 +75,7 @@ def deposit(turn: DepositTurn) -> Result:
     wallet = turn.wallet()
     wallet.balance += turn.body.amount
 
-    return Result(state=wallet, reply=wallet)
+    return Result(state=wallet, reply=Balance(balance=wallet.balance))
 
 
 @app.post("/call/transfer")
@@ -82,7 +87,7 @@ def transfer(turn: TransferTurn) -> Result:
     wallet.balance -= turn.body.amount
     payment = Send(key=turn.body.to, operation="credit", body=Deposit(amount=turn.body.amount))
 
-    return Result(state=wallet, reply=wallet, send=[payment])
+    return Result(state=wallet, reply=Balance(balance=wallet.balance), send=[payment])
 
 
 @app.post("/call/credit")
@@ -95,7 +100,7 @@ def credit(turn: DepositTurn) -> Result:
 
 @app.post("/call/balance")
 def balance(turn: Turn) -> Result:
-    return Result(reply=turn.wallet())
+    return Result(reply=Balance(balance=turn.wallet().balance))
 
 
 @app.post("/call/close")

@@ -20,7 +20,7 @@ struct ResultText<'a> {
 #[derive(Deserialize)]
 struct ResultKey<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// One result for each item, in the order of the items. Results without keys must be in that order already.
+/// One result for each item, in the order of the items. Only the result of a single item needs no key.
 ///
 /// # Errors
 /// The reason that the batch has failed as a whole.
@@ -33,15 +33,10 @@ pub(super) fn decode_batch(body: &Bytes, items: &[BatchItem]) -> Result<Vec<Byte
     let keys = results.iter().map(key_of).collect::<Result<Vec<_>, _>>()?;
     let results = Vec::from_iter(results.iter().map(|result| body.slice_ref(result.json.as_bytes())));
 
-    if keys.iter().any(Option::is_some) {
-        return match_by_key(items, &keys, results);
+    match (items, keys.as_slice()) {
+        ([_], [None]) => Ok(results),
+        _ => match_by_key(items, &keys, results),
     }
-
-    if results.len() != items.len() {
-        return Err(format!("it has {} results for {} messages", results.len(), items.len()));
-    }
-
-    Ok(results)
 }
 
 fn split_results(json: &[u8]) -> serde_json::Result<Vec<ResultText<'_>>> {
@@ -57,7 +52,7 @@ fn split_results(json: &[u8]) -> serde_json::Result<Vec<ResultText<'_>>> {
     Ok(results)
 }
 
-/// A result that is no object has no key. It fails only its own message, unless the others have keys.
+/// A result that is no object has no key.
 fn scan_result<'a>(scanner: &mut Scanner<'a>) -> serde_json::Result<ResultText<'a>> {
     if scanner.peek() != Some(b'{') {
         return Ok(ResultText { json: scanner.value()?, key: None });
@@ -92,7 +87,7 @@ fn match_by_key(items: &[BatchItem], keys: &[Option<Cow<'_, str>>], results: Vec
         item_keys().map(|key| (key, None)).collect();
 
     for (key, result) in keys.iter().zip(results) {
-        let key = key.as_deref().ok_or(r#"only some results have a "key""#)?;
+        let key = key.as_deref().ok_or(r#"a result has no "key"; add the key of its turn to each result"#)?;
         let place = by_key.get_mut(key).ok_or_else(|| format!("no message of the batch has the key '{key:.64}'"))?;
 
         if place.replace(result).is_some() {
@@ -125,8 +120,10 @@ mod tests {
     }
 
     #[test]
-    fn results_without_keys_keep_their_order() {
-        assert_eq!(decode(r#"[{"key":null},null,7]"#, &["a", "b", "c"]).unwrap(), [r#"{"key":null}"#, "null", "7"]);
+    fn the_result_of_a_single_message_needs_no_key() {
+        for result in [r#"{"key":null}"#, r#"{"state":1}"#, "null"] {
+            assert_eq!(decode(&format!("[{result}]"), &["a"]).unwrap(), [result]);
+        }
     }
 
     #[test]
@@ -135,10 +132,12 @@ mod tests {
             (r#"[{"key":"b"}]"#, "the key 'a' has no result"),
             (r#"[{"key":"a"},{"key":"a"}]"#, "the key 'a' has more than one result"),
             (r#"[{"key":"a"},{"key":"c"}]"#, "no message of the batch has the key 'c'"),
-            (r#"[{"key":"b"},{}]"#, "only some results"),
-            (r#"[{"key":"b"},null]"#, "only some results"),
+            (r#"[{"key":"b"},{}]"#, r#"has no "key""#),
+            (r#"[{"key":"b"},null]"#, r#"has no "key""#),
             (r#"[{"key":2},{"key":1}]"#, "expected a string"),
-            ("[{}]", "it has 1 results for 2 messages"),
+            (r#"[{"state":1},{"state":2}]"#, r#"has no "key""#),
+            ("[{}]", r#"has no "key""#),
+            ("[]", "the key 'a' has no result"),
             (r#"[{},{"state":NaN}]"#, "NaN at line 1 column 14"),
         ] {
             let error = decode(body, &["a", "b"]).unwrap_err();

@@ -24,16 +24,15 @@ use crate::types::{JsonText, SharedSort, describe_json_error, parse_json, strip_
 pub(super) const MESSAGE_PATH: &str = "/message";
 /// Room for the field names, the ID, the timer and a message's details.
 const REQUEST_OVERHEAD_BYTES: usize = 320;
-const UNSET_FIELDS_ERROR: &str = "is null, so the worker seems to send its unset fields as null, which would delete \
-                                  the state or timer; add \"nulls\": \"ignore\" to its /health, and delete with \
-                                  \"clear\"";
 
-/// The meaning of a null `state` or `timer` in a response.
+/// The meaning of a null `state` or `timer` in a response. It never deletes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Nulls {
+    /// The turn fails if the key has that state or timer. The null may be an attempt to delete it, or a `NaN`.
     #[default]
-    Delete,
+    #[serde(skip)]
+    Fail,
     /// The same as an omitted field.
     Ignore,
 }
@@ -256,7 +255,7 @@ fn delay_of(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
 }
 
-/// A field that is omitted is `None`, and one that is `null` is `Some`.
+/// `state` and `timer` are `None` if they are omitted, and `Some` if they are `null`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct TurnResponse<'a> {
@@ -267,17 +266,16 @@ struct TurnResponse<'a> {
     /// In seconds.
     #[serde(deserialize_with = "present")]
     timer: Option<Option<f64>>,
-    #[serde(borrow, deserialize_with = "present")]
-    publish: Option<Option<Vec<JsonText<'a>>>>,
+    #[serde(borrow)]
+    publish: Option<Vec<JsonText<'a>>>,
     #[serde(deserialize_with = "null_as_default")]
     clear: Vec<ClearedField>,
-    #[serde(borrow, deserialize_with = "present")]
-    send: Option<Option<Vec<JsonText<'a>>>>,
+    #[serde(borrow)]
+    send: Option<Vec<JsonText<'a>>>,
     /// In seconds.
-    #[serde(deserialize_with = "present")]
-    timers: Option<Option<BTreeMap<String, Option<f64>>>>,
-    #[serde(borrow, deserialize_with = "present")]
-    jobs: Option<Option<BTreeMap<String, Option<JsonText<'a>>>>>,
+    timers: Option<BTreeMap<String, Option<f64>>>,
+    #[serde(borrow)]
+    jobs: Option<BTreeMap<String, Option<JsonText<'a>>>>,
     /// Repeats that of the turn.
     key: Option<String>,
 }
@@ -314,10 +312,21 @@ impl TryFrom<String> for ClearedField {
 /// A decoded response.
 pub(super) struct TurnResult {
     pub(super) output: TurnOutput,
-    /// Whether only a null, and not `clear`, deletes the state.
-    pub(super) nulls_state: bool,
-    /// The same for the timer.
-    pub(super) nulls_timer: bool,
+    /// Whether `state` is null, and not listed in `clear`.
+    has_null_state: bool,
+    /// The same for `timer`.
+    has_null_timer: bool,
+}
+
+impl TurnResult {
+    /// The name of a null field that has a value in the turn.
+    pub(super) fn ambiguous_null(&self, input: &TurnInput) -> Option<&'static str> {
+        if self.has_null_state && input.state.is_some() {
+            return Some("state");
+        }
+
+        (self.has_null_timer && input.timer.is_some()).then_some("timer")
+    }
 }
 
 #[derive(Deserialize)]
@@ -381,7 +390,7 @@ pub(super) fn describe_syntax_error(json: &[u8], error: &serde_json::Error) -> S
 ///
 /// # Errors
 /// The reason that it is invalid.
-pub(super) fn decode_response(body: &[u8], key: &str, nulls: Nulls) -> Result<TurnResult, String> {
+pub(super) fn decode_response(body: &[u8], key: &str) -> Result<TurnResult, String> {
     // Frameworks send these for a handler that returns nothing.
     let response = match body.trim_ascii() {
         b"" | b"null" => TurnResponse::default(),
@@ -394,52 +403,36 @@ pub(super) fn decode_response(body: &[u8], key: &str, nulls: Nulls) -> Result<Tu
         ));
     }
 
-    let state = response.state.map(|state| (state.as_str() != "null").then(|| Arc::from(state.as_str())));
+    let is_state_null = response.state.is_some_and(|state| state.as_str() == "null");
+    let state = response.state.filter(|_| !is_state_null).map(|state| Arc::from(state.as_str()));
     let clears_state = response.clear.contains(&ClearedField::State);
-    let state = update_of("state", state, clears_state, nulls)?;
+    let state = update_of("state", state, clears_state)?;
+    let has_null_state = is_state_null && !clears_state;
 
     let clears_timer = response.clear.contains(&ClearedField::Timer);
-    let timer = update_of("timer", response.timer.map(|seconds| seconds.map(delay_of)), clears_timer, nulls)?;
+    let timer = update_of("timer", response.timer.flatten().map(delay_of), clears_timer)?;
+    let has_null_timer = response.timer == Some(None) && !clears_timer;
 
-    let nulls_state = state == Update::Clear && !clears_state;
-    let nulls_timer = timer == Update::Clear && !clears_timer;
-
-    // No handler sets these to null on purpose, so the other nulls may be unintended too.
-    let lists = [
-        ("publish", matches!(response.publish, Some(None))),
-        ("send", matches!(response.send, Some(None))),
-        ("timers", matches!(response.timers, Some(None))),
-        ("jobs", matches!(response.jobs, Some(None))),
-    ];
-
-    if let Some((name, _)) = lists.iter().find(|(_, is_null)| *is_null)
-        && (nulls_state || nulls_timer)
-    {
-        return Err(format!(r#""{name}" {UNSET_FIELDS_ERROR}"#));
-    }
-
-    let published = response.publish.flatten().unwrap_or_default();
+    let published = response.publish.unwrap_or_default();
     let messages = published.into_iter().map(decode_message).collect::<Result<_, _>>()?;
     let reply = Bytes::copy_from_slice(response.reply.map_or("null", JsonText::as_str).as_bytes());
 
-    let sends = response.send.flatten().into_iter().flatten().map(decode_send).collect::<Result<_, _>>()?;
-    let timers = timer_updates(timer, response.timers.flatten().unwrap_or_default(), &response.clear)?;
+    let sends = response.send.into_iter().flatten().map(decode_send).collect::<Result<_, _>>()?;
+    let timers = timer_updates(timer, response.timers.unwrap_or_default(), &response.clear)?;
     let cancels_named_timers = response.clear.contains(&ClearedField::AllNamedTimers);
 
     let mut effects = TurnEffects { state, cancels_named_timers, timers, messages, sends, ..TurnEffects::default() };
-    add_jobs(&mut effects, response.jobs.flatten().unwrap_or_default(), &response.clear)?;
+    add_jobs(&mut effects, response.jobs.unwrap_or_default(), &response.clear)?;
 
-    Ok(TurnResult { output: TurnOutput { reply, effects }, nulls_state, nulls_timer })
+    Ok(TurnResult { output: TurnOutput { reply, effects }, has_null_state, has_null_timer })
 }
 
-/// `field` is `None` if it was omitted, and `Some(None)` if it was null.
-fn update_of<T>(name: &str, field: Option<Option<T>>, is_cleared: bool, nulls: Nulls) -> Result<Update<T>, String> {
-    match field {
-        Some(Some(_)) if is_cleared => Err(format!(r#""{name}" has a value, and is also listed in "clear""#)),
-        Some(Some(value)) => Ok(Update::Set(value)),
-        Some(None) if nulls == Nulls::Delete => Ok(Update::Clear),
-        _ if is_cleared => Ok(Update::Clear),
-        _ => Ok(Update::Keep),
+fn update_of<T>(name: &str, value: Option<T>, is_cleared: bool) -> Result<Update<T>, String> {
+    match (value, is_cleared) {
+        (Some(_), true) => Err(format!(r#""{name}" has a value, and is also listed in "clear""#)),
+        (Some(value), false) => Ok(Update::Set(value)),
+        (None, true) => Ok(Update::Clear),
+        (None, false) => Ok(Update::Keep),
     }
 }
 
@@ -550,10 +543,14 @@ mod tests {
     use crate::types::RequestId;
 
     fn decode(body: &[u8]) -> Result<TurnOutput, String> {
-        decode_response(body, "k", Nulls::Delete).map(|result| result.output)
+        decode_response(body, "k").map(|result| result.output)
     }
 
     fn call_request(key: &str, state: Option<&str>, payload: &[u8]) -> (String, Bytes) {
+        encode_request(&call_input(key, state, payload), &[]).unwrap()
+    }
+
+    fn call_input(key: &str, state: Option<&str>, payload: &[u8]) -> TurnInput {
         let request = Request {
             operation: "add".to_owned(),
             key: Bytes::new(),
@@ -563,7 +560,7 @@ mod tests {
             once: None,
         };
 
-        let input = TurnInput {
+        TurnInput {
             key: key.into(),
             id: RequestId::from_u128(10),
             attempt: 2,
@@ -572,9 +569,7 @@ mod tests {
             named_timers: BTreeMap::new(),
             jobs: BTreeMap::new(),
             event: TurnEvent::Call(request, CallerHeaders::default()),
-        };
-
-        encode_request(&input, &[]).unwrap()
+        }
     }
 
     #[test]
@@ -602,15 +597,20 @@ mod tests {
     }
 
     #[test]
-    fn omitted_fields_change_nothing_and_null_clears() {
-        for body in
-            ["", "null\n", "{}", r#"{"key":"k"}"#, r#"{"publish":null,"reply":null,"send":null,"timers":{"a":null}}"#]
-        {
+    fn omitted_and_null_fields_change_nothing_and_only_clear_deletes() {
+        for body in [
+            "",
+            "null\n",
+            "{}",
+            r#"{"key":"k"}"#,
+            r#"{"publish":null,"reply":null,"send":null,"timers":{"a":null}}"#,
+            r#"{"state":null,"timer":null,"jobs":null,"timers":null,"clear":null}"#,
+        ] {
             let TurnOutput { reply, effects } = decode(body.as_bytes()).unwrap();
             assert_eq!((&reply[..], effects.state, effects.timers), (&b"null"[..], Update::Keep, vec![]), "{body}");
         }
 
-        let cleared = decode(br#"{"state": null, "timer": null}"#).unwrap().effects;
+        let cleared = decode(br#"{"state": null, "clear": ["state", "timer"]}"#).unwrap().effects;
         assert_eq!((cleared.state, cleared.timers), (Update::Clear, vec![TimerUpdate::new(None, None)]));
 
         let set = decode(br#"{"state": 0, "timer": -0.2}"#).unwrap().effects;
@@ -621,20 +621,21 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_ignores_nulls_deletes_only_with_clear() {
-        let updates = |body: &str, nulls| {
-            let effects = decode_response(body.as_bytes(), "k", nulls).unwrap().output.effects;
-            (effects.state, effects.timers)
-        };
+    fn a_null_is_ambiguous_only_if_the_key_has_that_value_and_it_is_not_cleared() {
+        let with_both = call_input("k", Some("1"), b"");
+        let with_neither = TurnInput { timer: None, ..call_input("k", None, b"") };
 
-        let unset = r#"{"state":null,"reply":null,"timer":null,"publish":null,"clear":null}"#;
-        assert_eq!(updates(unset, Nulls::Ignore), (Update::Keep, vec![]));
+        for (body, field) in [
+            (r#"{"state":null}"#, Some("state")),
+            (r#"{"state":2,"timer":null}"#, Some("timer")),
+            (r#"{"state":null,"timer":null,"clear":["state"]}"#, Some("timer")),
+            (r#"{"state":null,"timer":null,"clear":["state","timer"]}"#, None),
+            (r#"{"state":{"count":null},"reply":null,"send":null}"#, None),
+        ] {
+            let result = decode_response(body.as_bytes(), "k").unwrap();
 
-        let cleared = r#"{"state":null,"timer":null,"publish":null,"clear":["timer"]}"#;
-        assert_eq!(updates(cleared, Nulls::Ignore), (Update::Keep, vec![TimerUpdate::new(None, None)]));
-
-        for nulls in [Nulls::Ignore, Nulls::Delete] {
-            assert_eq!(updates(r#"{"clear":["state"]}"#, nulls), (Update::Clear, vec![]));
+            assert_eq!(result.ambiguous_null(&with_both), field, "{body}");
+            assert_eq!(result.ambiguous_null(&with_neither), None, "{body}");
         }
     }
 
@@ -658,16 +659,12 @@ mod tests {
     fn an_invalid_response_is_rejected_with_its_cause() {
         for (body, cause) in [
             (r#"{"count":1}"#, "unknown field `count`, expected one of `state`, `reply`, `timer`, `publish`"),
-            (r#"{"state":null,"reply":1,"timer":5,"publish":null}"#, "unset fields as null"),
-            (r#"{"state":1,"reply":1,"timer":null,"publish":null}"#, "unset fields as null"),
             (r#"{"state":1,"clear":["state"]}"#, "also listed"),
             (r#"{"clear":["states"]}"#, "expected `state`, `timer`, `timers`, `timer:<name>`, `jobs` or"),
-            (r#"{"state":null,"jobs":null}"#, r#""jobs" is null"#),
             (r#"{"jobs":[{"operation":"a"}]}"#, "expected a map"),
             (r#"{"jobs":{"a":{"body":1}}}"#, "in the job 'a': missing field `operation`"),
             (r#"{"jobs":{"a":{"operation":"a","retries":1}}}"#, "in the job 'a': unknown field `retries`"),
             (r#"{"jobs":{"a":"charge"}}"#, "is not a JSON object"),
-            (r#"{"state":null,"reply":1,"send":null}"#, r#""send" is null"#),
             (r#"{"timers":{"a":1},"clear":["timer:a"]}"#, "also listed"),
             (r#"{"send":[{"key":"a"}]}"#, r#"in "send": missing field `operation`"#),
             (r#"{"send":[{"key":7,"operation":"add"}]}"#, "expected a string"),
@@ -699,7 +696,7 @@ mod tests {
 
         for (body, cause) in [
             ("ok", "expected JSON such as"),
-            (r#"{"operations":["add"],"nulls":"skip"}"#, "expected `delete` or `ignore`"),
+            (r#"{"operations":["add"],"nulls":"skip"}"#, "expected `ignore`"),
             (r#"{"reads":["$get"]}"#, "invalid operation '$get'"),
             (r#"{"reads":["a"],"internal":["a"]}"#, "and also under"),
             (r#"{"operations":["add"],"hooks":["own"]}"#, "never calls"),

@@ -151,7 +151,7 @@ impl StatefulWorker {
         let may_be_blocked = has_timed_out || self.link.is_busy() && self.link.has_running_calls();
 
         let health = match self.adopt(response, connections) {
-            Ok(_) => WorkerHealth::Healthy,
+            Ok(()) => WorkerHealth::Healthy,
             Err(_) if self.link.is_busy() && has_responded => WorkerHealth::Healthy,
             Err(error) if may_be_blocked => WorkerHealth::Silent(error),
             Err(error) => WorkerHealth::Failed(error),
@@ -161,8 +161,8 @@ impl StatefulWorker {
         health
     }
 
-    /// Adopts the operations of a health check that began at this count of connections. Returns the meaning of nulls.
-    fn adopt(&self, response: Result<Response<Bytes>, FailedProbe>, connections: u64) -> Result<Nulls, ProbeError> {
+    /// Adopts the operations of a health check that began at this count of connections.
+    fn adopt(&self, response: Result<Response<Bytes>, FailedProbe>, connections: u64) -> Result<(), ProbeError> {
         let misconfigured = |reason: &str| ProbeError::Misconfigured(self.link.describe_check(reason));
 
         let response = response.map_err(|failed| match failed.status {
@@ -182,13 +182,12 @@ impl StatefulWorker {
 
         self.jobs.adopt(response.body());
 
-        let nulls = offered.nulls;
         if self.known_operations().offered != offered {
             self.replace_operations(offered);
         }
 
         self.checked_connections.store(connections, Ordering::Release);
-        Ok(nulls)
+        Ok(())
     }
 
     fn replace_operations(&self, offered: OfferedOperations) {
@@ -331,20 +330,29 @@ impl StatefulWorker {
             return Ok(exchange.pass_error(passthrough)?);
         }
 
-        // The worker may just have been replaced by one whose nulls must be ignored, or that has a new operation.
-        let is_checked = self.is_checked();
-        let nulls = self.known_operations().offered.nulls;
-        let mut result = exchange.result(&input.key, nulls);
+        let result = exchange.result(&input.key);
 
-        let depends_on_health = |result: &TurnResult| deletes_by_null(result, input) || self.uses_unlisted(result);
-        if !is_checked && result.as_ref().map_or(true, depends_on_health) {
-            result = exchange.result(&input.key, Box::pin(self.refresh_operations(input)).await?);
+        // The worker may just have crashed, or been replaced by one that has a new operation or other nulls.
+        let depends_on_health =
+            |result: &TurnResult| self.rejected_null(result, input).is_some() || self.uses_unlisted(result);
+        if !self.is_checked() && result.as_ref().map_or(true, depends_on_health) {
+            Box::pin(self.refresh_operations(input)).await?;
+        }
+
+        let result = result?;
+        if let Some(field) = self.rejected_null(&result, input) {
+            return Err(exchange.null_error(field).into());
         }
 
         match passthrough {
-            Some(passthrough) => Ok(exchange.pass_success(result?.output, passthrough)?),
-            None => Ok(result?.output),
+            Some(passthrough) => Ok(exchange.pass_success(result.output, passthrough)?),
+            None => Ok(result.output),
         }
+    }
+
+    /// The name of a null field that fails the turn.
+    fn rejected_null(&self, result: &TurnResult, input: &TurnInput) -> Option<&'static str> {
+        result.ambiguous_null(input).filter(|_| self.known_operations().offered.nulls == Nulls::Fail)
     }
 
     /// Whether every connection is older than the last health check, and so leads to the worker that it has described.
@@ -361,15 +369,15 @@ impl StatefulWorker {
             || jobs.iter().any(|(_, job)| self.jobs.limits().get(&job.operation).is_none())
     }
 
-    /// Adopts the worker's current operations, and returns the meaning of its nulls.
-    async fn refresh_health(&self, limit: Duration) -> Result<Nulls, ServiceError> {
+    /// Adopts the worker's current operations.
+    async fn refresh_health(&self, limit: Duration) -> Result<(), ServiceError> {
         let connections = self.link.pool.connections_opened();
         let response = self.link.probe(limit).await;
 
         self.adopt(response, connections).map_err(|error| not_executed(&error.to_string()))
     }
 
-    async fn refresh_operations(&self, input: &TurnInput) -> Result<Nulls, TurnError> {
+    async fn refresh_operations(&self, input: &TurnInput) -> Result<(), TurnError> {
         self.refresh_health(self.limits.timeout).await.map_err(|error| {
             if is_repeatable_call(input) { TurnError::Interrupted(error) } else { TurnError::Failed(error) }
         })
@@ -483,10 +491,6 @@ fn own_failure(input: &TurnInput, reason: &str) -> TurnError {
             not_executed(reason)
         }
     })
-}
-
-fn deletes_by_null(result: &TurnResult, input: &TurnInput) -> bool {
-    (result.nulls_state && input.state.is_some()) || (result.nulls_timer && input.timer.is_some())
 }
 
 #[async_trait]

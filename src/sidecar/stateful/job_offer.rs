@@ -1,7 +1,6 @@
-//! Reads the fields about jobs from a worker's health response. Does no I/O.
+//! Reads the field `jobs` of a worker's health response. Does no I/O.
 //!
-//! Earlier releases ignored these fields, so a worker may use them for something else. A value of another form is
-//! therefore no error.
+//! A worker that starts no jobs may use the field for something else, so a value of another form is no error.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -15,29 +14,23 @@ const EXPECTED: &str = r#"expected each operation with the number of jobs that m
 /// Jobs may take this fraction (1/n) of the open files. Callers, watches and the logs need the rest.
 const DESCRIPTOR_DIVISOR: u64 = 5;
 
-/// As text, so that a value that cannot be parsed does not hide the other.
 #[derive(Default, Deserialize)]
 struct JobFields<'a> {
     #[serde(borrow)]
     jobs: Option<JsonText<'a>>,
-    #[serde(borrow)]
-    results: Option<JsonText<'a>>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct JobOffer {
     pub(super) limits: JobLimits,
-    /// Whether only an explicit result is a success.
-    pub(super) requires_results: bool,
     pub(super) warnings: Vec<String>,
 }
 
 impl JobOffer {
     /// `descriptors` is the node's limit of open files.
     pub(super) fn parse(health: &[u8], descriptors: Option<u64>) -> Self {
-        let JobFields { jobs, results } = parse_object(health).unwrap_or_default();
+        let JobFields { jobs } = parse_object(health).unwrap_or_default();
         let mut limits = jobs.map(parse_limits).unwrap_or_default();
-        let requires_results = results.is_some_and(|json| json.as_str() == r#""required""#);
 
         let mut warnings = Vec::new();
         warnings.extend(
@@ -45,11 +38,7 @@ impl JobOffer {
         );
         warnings.extend(fit_descriptors(&mut limits, descriptors));
 
-        if let Some(value) = results.filter(|_| !requires_results).map(JsonText::as_str) {
-            warnings.push(format!(r#"ignoring "results": {value:.64} in the worker's /health: expected "required""#));
-        }
-
-        Self { limits, requires_results, warnings }
+        Self { limits, warnings }
     }
 }
 
@@ -121,15 +110,6 @@ mod tests {
 
             assert_eq!(limits_of(&offer), [20]);
             assert!(offer.warnings[0].contains(problem), "{offer:?}");
-        }
-    }
-
-    #[test]
-    fn only_the_exact_value_requires_results_and_any_other_is_a_warning() {
-        for (value, is_required, warnings) in [(r#""required""#, true, 0), ("null", false, 0), ("true", false, 1)] {
-            let offer = JobOffer::parse(format!(r#"{{"results": {value}}}"#).as_bytes(), None);
-
-            assert_eq!((offer.requires_results, offer.warnings.len()), (is_required, warnings), "{value}");
         }
     }
 

@@ -2,19 +2,20 @@
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::Response;
 use hyper::body::Incoming;
+use hyper::header::CONTENT_LENGTH;
+use hyper::{Response, StatusCode};
 use tokio::sync::SemaphorePermit;
 
-use super::job_response::{EmptyEnd, JobDecoder, MissingResult, PROGRESS_OBJECT_MAX_BYTES, ProgressReport};
+use super::job_response::{JobDecoder, MissingResult, PROGRESS_OBJECT_MAX_BYTES, ProgressReport};
 use super::result_memory::{ResultMemory, STALL_TIME};
-use crate::sidecar::contract::is_close_delimited;
 use crate::sidecar::pool::{ExchangeError, ExchangeErrorKind, incomplete_response};
 use crate::sidecar::response::check_uncompressed;
 use crate::state::{JobAttempt, JobError, JobErrorKind, PROGRESS_MAX_BYTES};
 
 /// The rest of an unsuccessful response is not read.
 const ERROR_BODY_MAX_BYTES: usize = 16 * 1024;
+const NO_RESULT: &str = r#"the response ends without a result; a job that has none must respond with {"result": null}"#;
 
 pub(super) struct ResponseReader<'a> {
     job: &'a JobAttempt,
@@ -106,15 +107,19 @@ impl<'a> ResponseReader<'a> {
     }
 
     /// Returns the result of a successful response that has been read to its end.
-    pub(super) fn finish(&mut self, response: &Response<Bytes>, requires_result: bool) -> Result<Bytes, JobError> {
-        let empty_end = match (requires_result, is_close_delimited(response)) {
-            (true, _) => EmptyEnd::Failure,
-            (false, true) => EmptyEnd::Unterminated,
-            (false, false) => EmptyEnd::NullResult,
-        };
-
+    pub(super) fn finish(&mut self, response: &Response<Bytes>) -> Result<Bytes, JobError> {
         self.permit = None;
-        std::mem::take(&mut self.decoder).finish(empty_end).map_err(job_error)
+
+        let is_streamed =
+            !response.headers().contains_key(CONTENT_LENGTH) && response.status() != StatusCode::NO_CONTENT;
+
+        match std::mem::take(&mut self.decoder).finish().map_err(job_error)? {
+            Some(result) => Ok(result),
+            // Some frameworks end a stream normally after an exception.
+            None if is_streamed => Err(JobError::new(format!("{NO_RESULT}; see the worker's log"))),
+            // The handler has returned nothing. Another attempt would only repeat its work.
+            None => Err(JobError { cause: NO_RESULT.to_owned(), kind: JobErrorKind::Final }),
+        }
     }
 
     pub(super) fn describe_timeout(&self) -> JobError {

@@ -177,20 +177,10 @@ enum LastObject {
     #[default]
     None,
     Progress,
-    /// A null result, or else a null progress or a heartbeat.
+    /// A null progress, or a heartbeat.
     Empty,
     NullResult,
     Result(Bytes),
-}
-
-/// The meaning of a response that ends without an explicit result or a progress.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum EmptyEnd {
-    NullResult,
-    /// Only the closing of the connection has ended the body, as it would after a crash.
-    Unterminated,
-    /// The worker has promised a result.
-    Failure,
 }
 
 #[derive(Default)]
@@ -307,30 +297,22 @@ impl JobDecoder {
         matches!(self.last, LastObject::Result(_) | LastObject::NullResult)
     }
 
-    /// Returns the result as JSON.
-    pub(super) fn finish(self, empty_end: EmptyEnd) -> Result<Bytes, MissingResult> {
+    /// Returns the result as JSON, or `None` if the response ends with neither a result nor a progress.
+    pub(super) fn finish(self) -> Result<Option<Bytes>, MissingResult> {
         let invalid = |reason: &str| Err(MissingResult::Invalid(reason.to_owned()));
-        let null = Ok(Bytes::from_static(b"null"));
 
         if self.object.is_some() {
             return invalid("it ends in the middle of a JSON object");
         }
 
         match (strip_bom(&self.stray).trim_ascii(), &self.last) {
-            (b"null", LastObject::None) | (b"", LastObject::None | LastObject::Empty)
-                if empty_end == EmptyEnd::Failure =>
-            {
-                invalid(r#"it ends without {"result": ...}; see the worker's log"#)
-            }
             // Frameworks send this for a handler that returns nothing.
-            (b"null", LastObject::None) => null,
+            (b"null", LastObject::None) => Ok(None),
             ([_, ..], _) => invalid(&self.describe_stray_text()),
-            (_, LastObject::None | LastObject::Empty) if empty_end == EmptyEnd::Unterminated => {
-                invalid(r#"the connection closed without {"result": ...} or a Content-Length"#)
-            }
-            (_, LastObject::None | LastObject::Empty | LastObject::NullResult) => null,
+            (_, LastObject::None | LastObject::Empty) => Ok(None),
+            (_, LastObject::NullResult) => Ok(Some(Bytes::from_static(b"null"))),
             (_, LastObject::Progress) => invalid(r#"it ends after a progress, without {"result": ...}"#),
-            (_, LastObject::Result(result)) => Ok(result.clone()),
+            (_, LastObject::Result(result)) => Ok(Some(result.clone())),
         }
     }
 }
@@ -344,7 +326,7 @@ mod tests {
     use super::*;
 
     /// The reports of progress, and the result.
-    fn decode(body: &[u8], chunk_bytes: usize) -> (Vec<String>, Result<Bytes, MissingResult>) {
+    fn decode(body: &[u8], chunk_bytes: usize) -> (Vec<String>, Result<Option<Bytes>, MissingResult>) {
         let mut decoder = JobDecoder::default();
         let mut reports = Vec::new();
         let mut report = |progress: ProgressReport<'_>| match progress {
@@ -353,7 +335,7 @@ mod tests {
         };
 
         let pushed = body.chunks(chunk_bytes).try_for_each(|chunk| decoder.push(chunk, &mut report));
-        (reports, pushed.and_then(|()| decoder.finish(EmptyEnd::NullResult)))
+        (reports, pushed.and_then(|()| decoder.finish()))
     }
 
     #[test]
@@ -365,28 +347,26 @@ mod tests {
             let (reports, result) = decode(body.as_bytes(), chunk_bytes);
 
             assert_eq!(reports, [r#""}\"{""#, "1.10"]);
-            assert_eq!(result.unwrap(), r#"{"a": 12345678901234567890123}"#);
+            assert_eq!(result.unwrap().unwrap(), r#"{"a": 12345678901234567890123}"#);
         }
     }
 
     #[test]
-    fn a_response_without_content_has_a_null_result_unless_a_crash_may_have_ended_it() {
-        for body in ["", "\n", "null\n", "{}", r#"{"result":null}"#, r#"{"progress":1}{"progress":null,"result":null}"#]
-        {
-            assert_eq!(decode(body.as_bytes(), 2).1.unwrap(), "null", "{body}");
-        }
-
-        for (body, is_result) in [
-            ("", false),
-            ("{}", false),
-            (r#"{"progress":1}{"progress":null}"#, false),
-            (r#"{"progress":null,"result":null}"#, false),
-            (r#"{"progress":1}{"result": null }"#, true),
+    fn only_an_explicit_result_is_a_result() {
+        for (body, result) in [
+            ("", None),
+            ("\n", None),
+            ("null\n", None),
+            ("{}", None),
+            (r#"{"progress":null,"result":null}"#, None),
+            (r#"{"progress":1}{}"#, None),
+            (r#"{"progress":1}{"progress":null}"#, None),
+            (r#"{"result":null}"#, Some("null")),
+            (r#"{}{"result":null}"#, Some("null")),
+            (r#"{"progress":1}{"result": null }"#, Some("null")),
+            (r#"{"progress":null,"result":false}"#, Some("false")),
         ] {
-            let mut decoder = JobDecoder::default();
-            decoder.push(body.as_bytes(), &mut |_| {}).unwrap();
-
-            assert_eq!(decoder.finish(EmptyEnd::Unterminated).is_ok(), is_result, "{body}");
+            assert_eq!(decode(body.as_bytes(), 2).1, Ok(result.map(Bytes::from)), "{body}");
         }
     }
 
@@ -394,6 +374,7 @@ mod tests {
     fn any_other_end_is_invalid_with_its_cause() {
         for (body, cause) in [
             (r#"{"progress":1}"#, "ends after a progress"),
+            (r#"{"progress":1,"result":null}"#, "ends after a progress"),
             (r#"{"progress":1}{"resu"#, "in the middle"),
             ("{\"progress\":1}\nno such card\n", "'no such card' is not a JSON object"),
             ("{\"result\":1}\ncannot commit\n", "'cannot commit' is not a JSON object"),
@@ -417,14 +398,14 @@ mod tests {
         let huge = "x".repeat(OBJECT_MAX_BYTES);
 
         let body = format!(r#"{{"progress":"{huge}"}}{{"result":1}}"#);
-        assert_eq!(decode(body.as_bytes(), 8192), (vec!["skipped".to_owned()], Ok("1".into())));
+        assert_eq!(decode(body.as_bytes(), 8192), (vec!["skipped".to_owned()], Ok(Some("1".into()))));
 
         let body = format!(r#"{{"progress":"{huge}"}}"#);
         assert!(matches!(decode(body.as_bytes(), 8192).1, Err(MissingResult::Invalid(_))));
 
         let body =
             format!(r#"{{"result":null,"progress":["{huge}",{{"result":2}}]}}{{"progress":"{huge}","result":1}}"#);
-        assert_eq!(decode(body.as_bytes(), 8192), (vec!["skipped".to_owned(); 2], Ok("1".into())));
+        assert_eq!(decode(body.as_bytes(), 8192), (vec!["skipped".to_owned(); 2], Ok(Some("1".into()))));
 
         let unfinished = format!(r#"{{"progress":null,"result":"{huge}"#);
         assert!(matches!(decode(unfinished.as_bytes(), 8192).1, Err(MissingResult::TooLarge(786_432..800_000))));
@@ -447,25 +428,6 @@ mod tests {
         assert_eq!(decoder.skipping_bytes(), Some(2_000_002));
     }
 
-    #[test]
-    fn only_an_explicit_result_is_a_success_if_the_worker_has_promised_one() {
-        for (body, is_result) in [
-            ("", false),
-            ("null", false),
-            ("{}", false),
-            (r#"{"progress":null,"result":null}"#, false),
-            (r#"{"progress":1,"result":null}"#, false),
-            (r#"{"progress":1}{}"#, false),
-            (r#"{}{"result":null}"#, true),
-            (r#"{"progress":null,"result":false}"#, true),
-        ] {
-            let mut decoder = JobDecoder::default();
-            decoder.push(body.as_bytes(), &mut |_| {}).unwrap();
-
-            assert_eq!(decoder.finish(EmptyEnd::Failure).is_ok(), is_result, "{body}");
-        }
-    }
-
     proptest! {
         #![proptest_config(Config { cases: 2048, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
 
@@ -475,7 +437,7 @@ mod tests {
             chunk_bytes in 1..9_usize,
         ) {
             let (reports, result) = decode(body.as_bytes(), chunk_bytes);
-            prop_assert!(result.iter().all(|json| JsonText::parse(json).is_ok()));
+            prop_assert!(result.iter().flatten().all(|json| JsonText::parse(json).is_ok()));
             prop_assert_eq!((reports, result), decode(body.as_bytes(), 1000));
         }
 
@@ -485,7 +447,8 @@ mod tests {
             let body: String = progress.chain([json!({ "result": texts }).to_string()]).collect();
 
             let expected = texts.iter().map(|text| json!(text).to_string()).collect();
-            prop_assert_eq!(decode(body.as_bytes(), chunk_bytes), (expected, Ok(json!(texts).to_string().into())));
+            let result = Bytes::from(json!(texts).to_string());
+            prop_assert_eq!(decode(body.as_bytes(), chunk_bytes), (expected, Ok(Some(result))));
         }
     }
 }

@@ -42,7 +42,6 @@ const BUFFER_MAX_BYTES: usize = 32 * 1024;
 #[derive(Default)]
 struct OfferedJobs {
     limits: Arc<JobLimits>,
-    requires_results: bool,
     /// These have been logged.
     warnings: Vec<String>,
 }
@@ -88,14 +87,14 @@ impl JobClient {
 
     /// Adopts the jobs in a valid health response.
     pub(super) fn adopt(&self, health: &[u8]) {
-        let JobOffer { limits, requires_results, warnings } = JobOffer::parse(health, descriptor_limit());
+        let JobOffer { limits, warnings } = JobOffer::parse(health, descriptor_limit());
         let mut offered = self.offered();
 
         for warning in warnings.iter().filter(|warning| !offered.warnings.contains(warning)) {
             tracing::warn!("{warning}");
         }
 
-        *offered = OfferedJobs { limits: Arc::new(limits), requires_results, warnings };
+        *offered = OfferedJobs { limits: Arc::new(limits), warnings };
     }
 
     /// Continues the description of a worker that does not respond. `None` if no job can be the cause.
@@ -137,7 +136,6 @@ impl JobClient {
         let trial = trial.map_err(|verdict| crash_error(&verdict, "it waits for its next attempt"))?;
 
         let running = self.occupation.start();
-        let required_result = self.offered().requires_results;
 
         let response = tokio::select! {
             biased;
@@ -149,10 +147,7 @@ impl JobClient {
         running.record_end();
 
         let ended = match response {
-            // The worker may have been replaced since the last health check before the request.
-            Ok(response) if response.status().is_success() => {
-                reader.finish(&response, required_result || self.offered().requires_results)
-            }
+            Ok(response) if response.status().is_success() => reader.finish(&response),
             Ok(response) => {
                 trial.record_survival();
                 return Err(self.judge_status(link, &response, &path).await);

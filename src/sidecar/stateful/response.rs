@@ -8,7 +8,7 @@ use hyper::{Response, StatusCode};
 use serde_json::Value;
 
 use super::batch_results::decode_batch;
-use super::contract::{MESSAGE_PATH, Nulls, TurnResult, decode_response};
+use super::contract::{MESSAGE_PATH, TurnResult, decode_response};
 use crate::consumer::BatchItem;
 use crate::service::{ResponseHead, ServiceError};
 use crate::sidecar::Passthrough;
@@ -46,13 +46,13 @@ impl TurnExchange {
     }
 
     /// Decodes a successful response.
-    pub(super) fn result(&self, key: &str, nulls: Nulls) -> Result<TurnResult, ServiceError> {
+    pub(super) fn result(&self, key: &str) -> Result<TurnResult, ServiceError> {
         // Any other truncated body is invalid JSON.
         if self.response.body().is_empty() && is_close_delimited(&self.response) {
             return Err(not_executed("the worker closed the connection without a body or Content-Length"));
         }
 
-        self.decode(|body| decode_response(body, key, nulls))
+        self.decode(|body| decode_response(body, key))
     }
 
     /// Splits a successful response to a batch.
@@ -60,14 +60,26 @@ impl TurnExchange {
         self.decode(|body| decode_batch(body, items))
     }
 
-    fn decode<T>(&self, decode: impl FnOnce(&Bytes) -> Result<T, String>) -> Result<T, ServiceError> {
-        let invalid = |reason| {
-            let path = &self.path;
-            ServiceError::nothing_changed(ErrorCode::Internal, format!("invalid response to POST {path}: {reason}"))
-        };
+    /// The error for a null in a field that has a value in the turn.
+    pub(super) fn null_error(&self, field: &str) -> ServiceError {
+        let reason = format!(
+            "\"{field}\" is null, which deletes nothing and may have been NaN; to delete it, respond with \
+             \"clear\": [\"{field}\"]; if the worker sends unset fields as null, add \"nulls\": \"ignore\" to its \
+             /health"
+        );
 
-        check_uncompressed(&self.response).map_err(|reason| self.blame_setup(invalid(reason)))?;
-        decode(self.response.body()).map_err(invalid)
+        self.blame_setup(self.invalid(&reason))
+    }
+
+    fn decode<T>(&self, decode: impl FnOnce(&Bytes) -> Result<T, String>) -> Result<T, ServiceError> {
+        check_uncompressed(&self.response).map_err(|reason| self.blame_setup(self.invalid(&reason)))?;
+        decode(self.response.body()).map_err(|reason| self.invalid(&reason))
+    }
+
+    fn invalid(&self, reason: &str) -> ServiceError {
+        let path = &self.path;
+
+        ServiceError::nothing_changed(ErrorCode::Internal, format!("invalid response to POST {path}: {reason}"))
     }
 
     /// For a fault in the worker's setup. It must not turn a whole backlog of messages into dead letters.

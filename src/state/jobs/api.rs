@@ -209,6 +209,8 @@ pub(crate) enum JobErrorKind {
     /// The work is done, but its result cannot be stored. Another attempt would only repeat the work. With the bytes that
     /// had arrived when that was known.
     ResultTooLarge(usize),
+    /// Ends the job with this error, because another attempt would only repeat the work.
+    Final,
     /// The job did not reach the handler, and this does not count as an attempt.
     NotStarted,
     Crashed(JobCrash),
@@ -247,7 +249,7 @@ impl JobError {
         match self.kind {
             JobErrorKind::Failed(_) => true,
             JobErrorKind::Crashed(crash) => crash.is_failed_attempt,
-            JobErrorKind::ResultTooLarge(_) | JobErrorKind::NotStarted => false,
+            JobErrorKind::ResultTooLarge(_) | JobErrorKind::Final | JobErrorKind::NotStarted => false,
         }
     }
 

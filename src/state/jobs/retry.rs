@@ -44,6 +44,7 @@ pub(super) fn next_status(
         JobErrorKind::ResultTooLarge(bytes) => {
             return Some(finished(Err(describe_oversize(&format!("at least {bytes}"), max_bytes))));
         }
+        JobErrorKind::Final => return Some(finished(Err(error.cause))),
         JobErrorKind::Failed(retry_after) => (delay_ms_after_failure(started.failures, retry_after, rng), false),
         JobErrorKind::Crashed(crash) => (delay_ms_after_crash(crash.delay, rng), crash.is_held_back),
     };

@@ -18,7 +18,7 @@ impl StatefulWorker {
         }
 
         if self.messages_per_turn().is_some() {
-            return Box::pin(self.refresh_health(self.limits.timeout)).await.map(drop);
+            return Box::pin(self.refresh_health(self.limits.timeout)).await;
         }
 
         // A worker without keep-alive would otherwise get a health check after each of its messages.

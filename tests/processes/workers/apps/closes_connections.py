@@ -35,7 +35,7 @@ class Handler(BaseHTTPRequestHandler):
             return
 
         log(f"handled {sequences}")
-        self.respond([{"state": item["body"]} for item in items])
+        self.respond([{"key": item["key"], "state": item["body"]} for item in items])
 
     def respond(self, value):
         content = json.dumps(value).encode()

@@ -44,7 +44,7 @@ def missing():
 @app.post("/timer")
 def timer():
     time.sleep(0.1)
-    return {"state": None}
+    return {"clear": ["state"]}
 
 
 if not (Path(os.environ["CONTROL"]) / "unrouted").exists():

@@ -21,7 +21,7 @@ if "MIDDLEWARE" in os.environ:
 @app.get("/health")
 def health():
     jobs = {"sleep": 50, "stream": 10, "background": 1}
-    return {"operations": ["run"], "reads": ["view"], "jobs": jobs, "nulls": "ignore", "results": "required"}
+    return {"operations": ["run"], "reads": ["view"], "jobs": jobs}
 
 
 @app.post("/call/run")

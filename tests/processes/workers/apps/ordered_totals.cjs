@@ -5,10 +5,10 @@ const { json } = require("node:stream/consumers");
 // Slower than the publisher, so that each fault meets running messages.
 const DELAY_MS = 30;
 
-function handle({ state, body }) {
+function handle({ key, state, body }) {
   const { count, misplaced } = state ?? { count: 0, misplaced: 0 };
 
-  return { state: { count: count + 1, misplaced: misplaced + Number(body !== count) } };
+  return { key, state: { count: count + 1, misplaced: misplaced + Number(body !== count) } };
 }
 
 async function respond(request, response) {

@@ -65,11 +65,11 @@ async fn results_with_keys_are_matched_by_key_in_any_order() {
 }
 
 #[tokio::test]
-async fn results_with_null_or_no_keys_are_matched_by_position() {
+async fn results_without_keys_never_reach_another_key_and_the_error_asks_for_keys() {
     for result_keys in ["null", "no"] {
         let ring = consume_numbers(result_keys).await;
 
-        assert!(!ring.node("w1").log().contains("a batch failed"), "{result_keys} keys");
+        ring.node("w1").wait_log("add the key of its turn to each result", LIMIT).await;
     }
 }
 
@@ -110,7 +110,7 @@ async fn the_example_applies_the_rest_of_a_batch_with_an_invalid_message() {
 
 #[tokio::test]
 async fn a_response_of_the_wrong_length_or_shape_fails_with_its_cause() {
-    for (response, cause) in [("[]", "it has 0 results for"), (r#"{"state":9}"#, "expected a list")] {
+    for (response, cause) in [("[]", "has no result"), (r#"{"state":9}"#, "expected a list")] {
         let ring = consume_around(&json!({ "whole response": response }).to_string(), "", SCRIPTED).await;
 
         ring.node("w1").wait_log(cause, LIMIT).await;

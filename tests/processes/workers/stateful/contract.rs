@@ -4,8 +4,9 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error};
+use super::streams::{CONSUME, ring_with_orders};
 use crate::common::eventually::eventually;
-use crate::workers::fixture::{LIMIT, shows};
+use crate::workers::fixture::{LIMIT, get, shows, until};
 
 #[tokio::test]
 async fn concurrent_calls_of_one_key_run_one_at_a_time() {
@@ -103,6 +104,40 @@ async fn a_bad_or_oversized_response_changes_nothing_and_its_error_names_the_cau
     let writing_read = ring.call("w1", "peek", &json!({ "key": "a", "text": r#"{"state":1}"# })).await;
     assert_error(&writing_read, "internal", "declared as a read");
     assert_eq!(ring.state("w1", "a").await, 7);
+}
+
+#[tokio::test]
+async fn a_null_deletes_neither_state_nor_timer_and_its_error_names_clear() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let nulls = r#"{"state":null,"timer":null}"#;
+
+    assert_eq!(ring.respond("w1", "a", nulls).await.status, 200, "the key has nothing to lose");
+    ring.respond("w1", "a", r#"{"state":100,"timer":3600}"#).await;
+
+    assert_error(&ring.respond("w1", "a", nulls).await, "internal", r#""clear": ["state"]"#);
+    assert_error(&ring.respond("w1", "a", r#"{"state":1,"timer":null}"#).await, "internal", r#""clear": ["timer"]"#);
+
+    let report = get(ring.node("w1"), "/v1/state/a").await.json();
+    assert!(report["state"] == 100 && report["timer"].is_number(), "{report}");
+
+    assert_eq!(ring.respond("w1", "a", r#"{"state":null,"clear":["state","timer"]}"#).await.status, 200);
+    assert_eq!(get(ring.node("w1"), "/v1/state/a").await.status, 404);
+}
+
+#[tokio::test]
+async fn a_message_with_a_null_state_is_retried_and_never_becomes_a_dead_letter() {
+    for worker in [SCRIPTED.to_owned(), format!("env BATCH=500 {SCRIPTED}")] {
+        let mut ring = ring_with_orders().await;
+        ring.billing.add_stream("DEAD", json!({})).await;
+        ring.billing.publish("orders.a", r#"{"by":100}"#).await;
+        ring.billing.publish("orders.a", r#"{"result":{"state":null},"record":true}"#).await;
+
+        ring.spawn("w1", &format!("--partitions 1 {PATIENT} {CONSUME} --dead-letter dead.x --max-attempts 1"), &worker);
+        until("the message has been retried", || ring.recorded_ids("w1", "a").len() >= 4).await;
+
+        assert_eq!(ring.state("w1", "a").await, 100);
+        assert_eq!(ring.billing.stored_count("DEAD").await, 0);
+    }
 }
 
 #[tokio::test]

@@ -18,20 +18,28 @@ async fn start_ring(files: &[(&str, &str)], flags: &str) -> StatefulRing {
 }
 
 #[tokio::test]
-async fn with_required_results_only_an_explicit_result_is_a_success() {
-    let ring = start_ring(&[("results", "")], "").await;
+async fn an_empty_stream_is_retried_and_an_empty_unstreamed_response_ends_the_job_with_an_error() {
+    let ring = start_ring(&[("jobs", r#"{"work":10}"#)], "").await;
+    let mut cases = vec![(json!({ "chunks": [], "chunked": false, "status": 204 }), 1)];
 
-    for (number, body) in ["", "null", "{}", r#"{"progress":null,"result":null}"#].into_iter().enumerate() {
-        let key = number.to_string();
+    for body in ["", "null", "{}", r#"{"progress":null,"result":null}"#] {
         let chunks = Vec::from_iter([body].into_iter().filter(|body| !body.is_empty()));
-        ring.start_job("w1", &key, json!({ "body": { "chunks": chunks }, "attempts": 1 })).await;
 
-        let turn = ring.result_turn("w1", &key).await;
-        assert!(turn["error"].as_str().is_some_and(|error| error.contains("ends without")), "{turn}");
+        cases.push((json!({ "chunks": chunks }), 2));
+        cases.push((json!({ "chunks": chunks, "chunked": false, "headers": { "Content-Length": body.len() } }), 1));
     }
 
-    ring.start_job("w1", "null", json!({ "body": { "chunks": [r#"{"result":null}"#] } })).await;
-    assert_eq!(ring.result_turn("w1", "null").await.get("result"), Some(&Value::Null));
+    for (number, (script, _)) in cases.iter().enumerate() {
+        ring.start_job("w1", &number.to_string(), json!({ "body": script, "attempts": 2 })).await;
+    }
+
+    for (number, (script, runs)) in cases.iter().enumerate() {
+        let key = number.to_string();
+        let turn = ring.result_turn("w1", &key).await;
+
+        assert!(turn["error"].as_str().is_some_and(|error| error.contains(r#"with {"result": null}"#)), "{turn}");
+        assert_eq!(ring.recorded_ids("w1", &key).len(), *runs, "{script}");
+    }
 }
 
 #[tokio::test]

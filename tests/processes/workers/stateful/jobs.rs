@@ -48,9 +48,7 @@ async fn only_a_complete_successful_response_is_a_result_and_any_other_end_gives
         (json!({ "chunks": [progress, "\n", r#"{"res"#, r#"ult":[2]}"#] }), json!([2])),
         (json!({ "chunks": [result], "chunked": false }), json!([2])),
         (json!({ "chunks": [r#"{"progress":"FILLER"}"#, result], "filler": 70_000 }), json!([2])),
-        (json!({ "chunks": ["{}"] }), Value::Null),
-        (json!({ "chunks": [] }), Value::Null),
-        (json!({ "chunks": [], "chunked": false, "status": 204 }), Value::Null),
+        (json!({ "chunks": [r#"{"result":null}"#] }), Value::Null),
     ];
 
     for (number, (script, expected)) in successes.into_iter().enumerate() {
@@ -69,8 +67,8 @@ async fn only_a_complete_successful_response_is_a_result_and_any_other_end_gives
         (json!({ "chunks": [progress] }), "ends after a progress"),
         (json!({ "chunks": [progress, "no such card\n"] }), "'no such card' is not a JSON object"),
         (json!({ "chunks": [result], "cut": true }), "response is incomplete"),
-        (json!({ "chunks": [], "chunked": false }), "closed without"),
-        (json!({ "chunks": [progress, r#"{"progress":null}"#], "chunked": false }), "closed without"),
+        (json!({ "chunks": [], "chunked": false }), "ends without a result"),
+        (json!({ "chunks": [progress, r#"{"progress":null}"#], "chunked": false }), "ends without a result"),
         (json!({ "chunks": [r#"{"state":1}"#] }), "unknown field `state`"),
         (json!({ "chunks": [result], "headers": { "Content-Encoding": "gzip" } }), "turn off the compression"),
         (json!({ "chunks": [r#"{"result":"FILLER"}"#], "filler": 800_000 }), "the result is too large"),

@@ -30,6 +30,7 @@ mod stream_controls;
 mod streams;
 mod stuck_keys;
 mod supervision;
+mod unknown_fields;
 mod wallet;
 mod watches;
 mod worker_failures;

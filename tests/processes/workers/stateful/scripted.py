@@ -5,7 +5,7 @@ In the folder CONTROL, the files in HEALTH_FAULTS fail its health checks, and `o
 its body appends its key and ID to the file `ids`.
 
 The body of a job says how it responds, and `/result` keeps its turn as the state. The file `jobs` replaces that field
-of the health response, and the file `results` sets that field.
+of the health response.
 
 The variable BATCH makes it take batches, and RESULT_KEYS says which keys their results have.
 
@@ -40,8 +40,8 @@ def with_keys(turns, results, mode):
 
     return {
         "sorted": sorted(keyed, key=lambda result: result["key"], reverse=True),
-        "null": [{**result, "key": None} for result in keyed],
-        "no": [json.loads(result) for result in results],
+        "null": [{**result, "key": None} for result in reversed(keyed)],
+        "no": [json.loads(result) for result in reversed(results)],
         "missing": rest,
         "repeated": [*rest, rest[0]],
         "unknown": [*rest, {**last, "key": "stranger"}],
@@ -76,7 +76,6 @@ class Handler(BaseHTTPRequestHandler):
         offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"], "internal": ["hidden"]}
         offered["batch"] = json.loads(os.environ.get("BATCH", "null"))
         offered["jobs"] = json.loads((CONTROL / "jobs").read_text()) if (CONTROL / "jobs").exists() else {"work": 2}
-        offered["results"] = "required" if (CONTROL / "results").exists() else None
         offered["messages_per_turn"] = self.messages_per_turn
 
         status = next((status for file, status in HEALTH_FAULTS.items() if (CONTROL / file).exists()), 200)
@@ -163,7 +162,8 @@ class Handler(BaseHTTPRequestHandler):
         if "RESULT_KEYS" in os.environ:
             return 200, json.dumps(with_keys(turns, results, os.environ["RESULT_KEYS"]))
 
-        return 200, f"[{','.join(results)}]"
+        keyed = [{"key": turn["key"], **json.loads(result)} for turn, result in zip(turns, results, strict=True)]
+        return 200, json.dumps(keyed)
 
     def run_list(self, turn):
         if self.messages_per_turn is None:

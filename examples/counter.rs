@@ -54,7 +54,7 @@ impl Service for Counters {
             "get" => 0,
             other => return Err(ServiceError::new("bad_request", format!("unknown operation '{other}'"))),
         };
-        let key = String::from_utf8_lossy(&request.key).into_owned();
+        let key = str::from_utf8(&request.key)?.to_owned();
         let count = self.with(grant.partition, |counts| {
             let count = counts.entry(key).or_default();
             *count += step;

@@ -123,8 +123,8 @@ impl Service for Accounts {
             // Blocks the only thread of this node's runtime, which stops all its tasks, including heartbeats.
             let _ = freeze.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(WAIT_TIMEOUT);
         }
-        let key = String::from_utf8_lossy(&request.key).into_owned();
-        let balance = String::from_utf8_lossy(&request.payload).into_owned();
+        let key = str::from_utf8(&request.key)?.to_owned();
+        let balance = str::from_utf8(&request.payload)?.to_owned();
         let epoch = i64::try_from(grant.epoch().get()).map_err(|error| failed(error.into()))?;
         let write = |database: &Connection| database.execute(WRITE, params![key, balance, epoch]).map(drop);
         let admitted = self.store.fenced(grant.partition, &grant.token, write).map_err(failed)?;

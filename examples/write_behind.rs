@@ -54,7 +54,9 @@ impl Writer for Database {
 
     async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
         let parse = |(number, write): (usize, &Written)| {
-            write.json::<i64>().map_err(|error| WriteError::Refused { number, reason: error.to_string() })
+            let refused = |reason| WriteError::Refused { number, reason };
+            let key = String::from_utf8(write.key.to_vec()).map_err(|error| refused(error.to_string()))?;
+            write.json::<i64>().map(|value| (key, value)).map_err(|error| refused(error.to_string()))
         };
         let values = writes.iter().enumerate().map(parse).collect::<Result<Vec<_>, _>>()?;
         let mut tables = self.0.lock().await;
@@ -62,8 +64,7 @@ impl Writer for Database {
         if tables.fences.get(&fence.partition).is_none_or(|(current, _)| *current != fence) {
             return Err(WriteError::Over);
         }
-        for (write, value) in writes.iter().zip(values) {
-            let key = String::from_utf8_lossy(&write.key).into_owned();
+        for (write, (key, value)) in writes.iter().zip(values) {
             match value {
                 Some(views) => tables.views.insert(key, views),
                 None => tables.views.remove(&key),

@@ -50,7 +50,7 @@ pub(crate) use options::{key_loss_warning, parse_version};
 pub(crate) use pair::SUBSCRIPTION_CAPACITY;
 pub use pair::{Connections, Nats};
 pub(crate) use raw::protocol::RawMessage;
-pub(crate) use raw::text::{decode_text, read_headers};
+pub(crate) use raw::text::{decode_text, read_headers, read_stored_headers};
 pub(crate) use raw::{Probe, ScoutReport, ScoutTask};
 pub(crate) use request::{
     BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, NOP_HEADER,

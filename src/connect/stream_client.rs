@@ -63,7 +63,9 @@ impl StreamClient {
         let subject = format!("{}.{endpoint}", self.api_prefix);
         let payload = if request.is_null() { Bytes::new() } else { request.to_string().into() };
 
-        let response = self.request(&subject, &[], payload).await?;
+        let response = self.transport.request(&subject, &[], payload).await?;
+        let response = parse_response(&subject, &response)?;
+
         T::deserialize(&response).map_err(|error| unparsable(&subject, &error))
     }
 
@@ -79,23 +81,19 @@ impl StreamClient {
         headers: &[(String, String)],
         payload: Bytes,
     ) -> Result<PublishAck, JetStreamError> {
-        let response = self.request(subject, headers, payload).await?;
-        serde_json::from_value(response).map_err(|_| format!("the response on {subject} is not from a stream").into())
+        let response = self.transport.request(subject, headers, payload).await?;
+        parse_ack(subject, &response)
     }
 
-    async fn request(
+    /// Like `store`, for a subject and headers that come from a stream's message. They keep their original bytes.
+    pub(crate) async fn store_verbatim(
         &self,
         subject: &str,
         headers: &[(String, String)],
         payload: Bytes,
-    ) -> Result<Value, JetStreamError> {
-        let response = self.transport.request(subject, headers, payload).await?;
-
-        let body = parse_json_value(&response).map_err(|error| unparsable(subject, &error))?;
-        let Some(error) = body.get("error") else { return Ok(body) };
-
-        let JetStreamErrorBody { err_code, description } = JetStreamErrorBody::deserialize(error).unwrap_or_default();
-        Err(JetStreamError { code: err_code, silence: None, description: format!("{subject}: {description}") })
+    ) -> Result<PublishAck, JetStreamError> {
+        let response = self.transport.request_verbatim(subject, headers, payload).await?;
+        parse_ack(subject, &response)
     }
 
     /// Opens an inbox that buffers at most `capacity` responses.
@@ -115,6 +113,21 @@ impl StreamClient {
             self.transport.ack(subjects).await;
         }
     }
+}
+
+/// Fails if JetStream has rejected the request.
+fn parse_response(subject: &str, response: &[u8]) -> Result<Value, JetStreamError> {
+    let body = parse_json_value(response).map_err(|error| unparsable(subject, &error))?;
+    let Some(error) = body.get("error") else { return Ok(body) };
+
+    let JetStreamErrorBody { err_code, description } = JetStreamErrorBody::deserialize(error).unwrap_or_default();
+    Err(JetStreamError { code: err_code, silence: None, description: format!("{subject}: {description}") })
+}
+
+fn parse_ack(subject: &str, response: &[u8]) -> Result<PublishAck, JetStreamError> {
+    let body = parse_response(subject, response)?;
+
+    serde_json::from_value(body).map_err(|_| format!("the response on {subject} is not from a stream").into())
 }
 
 fn unparsable(subject: &str, error: &serde_json::Error) -> JetStreamError {

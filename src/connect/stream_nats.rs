@@ -1,7 +1,8 @@
 //! Carries a stream consumer's messages over NATS.
 //!
 //! Deliveries arrive on a listener of their own. The NATS client library would drop its connection at every delivery of
-//! a stored message with a malformed header, and a backlog would delay the requests between nodes.
+//! a stored message with a malformed header, and a backlog would delay the requests between nodes. The
+//! listener also publishes such a message again, which the library cannot do.
 
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use async_trait::async_trait;
@@ -11,18 +12,20 @@ use futures::stream::{self, StreamExt};
 
 use super::connection::Connection;
 use super::listener::Listener;
-use super::raw::protocol::RawMessage;
-use super::raw::text::{decode_text, read_headers, read_status};
+use super::raw::protocol::{RawMessage, encode_verbatim_head};
+use super::raw::text::{decode_text, read_status, read_stored_headers};
 use super::request::{ExpectedResponder, InboxError};
 use super::stream_transport::{
     JetStreamError, PullInbox, Pulled, STREAM_REQUEST_TIMEOUT, Silence, StreamDelivery, StreamTransport,
 };
-use crate::types::RandomSource;
+use crate::types::{RandomSource, escape_bytes, has_escaped_bytes};
+
+const NO_LISTENER: &str = "cannot open a connection for the stream's messages; check NATS and max_connections";
 
 impl From<RawMessage> for Pulled {
     fn from(raw: RawMessage) -> Self {
-        let subject = decode_text(&raw.subject, "subject", &mut None);
-        let headers = read_headers(&raw.headers, &mut None);
+        let subject = escape_bytes(&raw.subject).into_owned();
+        let headers = read_stored_headers(&raw.headers);
         let Some(reply) = raw.reply else {
             return Self::Status { subject, status: read_status(&raw.headers).unwrap_or_default().to_owned(), headers };
         };
@@ -41,9 +44,10 @@ impl From<RawMessage> for Pulled {
 impl From<async_nats::Message> for Pulled {
     fn from(message: async_nats::Message) -> Self {
         let headers = message.headers.iter().flat_map(HeaderMap::iter);
-        let headers =
-            headers.flat_map(|(name, values)| values.iter().map(|value| (name.to_string(), value.to_string())));
-        let subject = message.subject.to_string();
+        let escaped = |text: &str| escape_bytes(text.as_bytes()).into_owned();
+        let headers = headers
+            .flat_map(|(name, values)| values.iter().map(move |value| (name.to_string(), escaped(value.as_str()))));
+        let subject = escaped(&message.subject);
         let headers = headers.collect();
 
         let Some(reply) = message.reply else {
@@ -90,6 +94,36 @@ impl NatsTransport {
         JetStreamError { code: None, silence, description }
     }
 
+    /// Sends a request on the listener, and returns the response's body.
+    async fn request_on_listener(
+        &self,
+        subject: &str,
+        headers: &[(String, String)],
+        body: &[u8],
+    ) -> Result<Bytes, InboxError> {
+        let not_sent = |reason: &str| InboxError::NotSent(reason.to_owned());
+        let listener =
+            self.listener.as_ref().ok_or_else(|| not_sent("a supplied client cannot send its subject or headers"))?;
+
+        let reply = self.connection.client().new_inbox() + ".1";
+        let head = encode_verbatim_head(subject, &reply, headers, body.len(), self.max_payload());
+        let head = head.ok_or_else(|| not_sent("the subject is invalid, or the message exceeds max_payload"))?;
+
+        let mut responses = listener.subscribe(&reply, None, 1);
+        if !listener.flush(STREAM_REQUEST_TIMEOUT).await || !listener.publish_encoded(&head, body) {
+            return Err(not_sent(NO_LISTENER));
+        }
+
+        let response = std::future::poll_fn(|context| responses.poll_next(context));
+        let response = tokio::time::timeout(STREAM_REQUEST_TIMEOUT, response).await;
+        let response = response.ok().flatten().ok_or(InboxError::Timeout)?;
+
+        match read_status(&response.headers) {
+            Some(status) if status.starts_with("503") => Err(InboxError::NoResponders),
+            _ => Ok(response.payload),
+        }
+    }
+
     /// While disconnected, the client would queue the messages and later send all of them at once.
     async fn send(&self, publish: impl Future) {
         if self.connection.is_connected() {
@@ -121,6 +155,19 @@ impl StreamTransport for NatsTransport {
         response.await.map(|response| response.payload).map_err(|error| self.explain(subject, error))
     }
 
+    async fn request_verbatim(
+        &self,
+        subject: &str,
+        headers: &[(String, String)],
+        body: Bytes,
+    ) -> Result<Bytes, JetStreamError> {
+        if !has_escaped_bytes(subject) && headers.iter().all(is_well_formed) {
+            return self.request(subject, headers, body).await;
+        }
+
+        self.request_on_listener(subject, headers, &body).await.map_err(|error| self.explain(subject, error))
+    }
+
     async fn open_inbox(&self, capacity: usize) -> Result<PullInbox, JetStreamError> {
         let client = self.connection.client();
         let prefix = client.new_inbox();
@@ -134,9 +181,7 @@ impl StreamTransport for NatsTransport {
                 return Ok(PullInbox { prefix, responses: messages.map(Pulled::from).boxed() });
             }
 
-            return Err("cannot open a connection for the stream's messages; check NATS and max_connections"
-                .to_owned()
-                .into());
+            return Err(NO_LISTENER.to_owned().into());
         }
 
         match tokio::time::timeout(STREAM_REQUEST_TIMEOUT, client.subscribe(subject)).await {
@@ -158,6 +203,13 @@ impl StreamTransport for NatsTransport {
 
         self.send(publish_all).await;
     }
+}
+
+/// Whether the client library can send the header unchanged.
+fn is_well_formed((name, value): &(String, String)) -> bool {
+    let is_text = !has_escaped_bytes(name) && !has_escaped_bytes(value);
+
+    is_text && name.parse::<HeaderName>().is_ok() && value.parse::<HeaderValue>().is_ok()
 }
 
 fn header_map(headers: &[(String, String)]) -> HeaderMap {

@@ -47,7 +47,7 @@ impl From<String> for JetStreamError {
     }
 }
 
-/// A stored message, as a consumer delivers it. Invalid UTF-8 in its subject and headers has been replaced.
+/// A stored message, as a consumer delivers it. Bytes of its subject and headers that are not UTF-8 are escaped.
 pub(crate) struct StreamDelivery {
     pub(crate) subject: String,
     pub(crate) ack_subject: String,
@@ -87,6 +87,16 @@ pub(crate) trait StreamTransport: Send + Sync + 'static {
 
     /// Returns the response's body. Malformed headers are left out.
     async fn request(&self, subject: &str, headers: &[(String, String)], body: Bytes) -> Result<Bytes, JetStreamError>;
+
+    /// Like `request`, for a subject and headers that come from a `StreamDelivery`. Sends their original bytes.
+    async fn request_verbatim(
+        &self,
+        subject: &str,
+        headers: &[(String, String)],
+        body: Bytes,
+    ) -> Result<Bytes, JetStreamError> {
+        self.request(subject, headers, body).await
+    }
 
     /// Opens an inbox that buffers at most `capacity` responses.
     async fn open_inbox(&self, capacity: usize) -> Result<PullInbox, JetStreamError>;

@@ -228,7 +228,9 @@ async fn call_handler(
 
     if message.key.is_empty() {
         let source = settings.key.as_ref().unwrap_or(&MessageKey::Subject);
-        return Err(format!("the message has no key of 1 to {KEY_MAX_BYTES} bytes in {source}").into());
+        return Err(
+            format!("the message has no key of 1 to {KEY_MAX_BYTES} bytes in {source}, or it is not UTF-8").into()
+        );
     }
 
     // A group belongs to the trace of no single message.

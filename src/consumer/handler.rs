@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use crate::service::{BoxError, Grant};
 
-/// A message of the stream. Invalid UTF-8 in its subject or headers is replaced with U+FFFD.
+/// A message of the stream. In its subject and headers, a byte that is not UTF-8 becomes the character U+10FE00 plus
+/// its value. A message whose key is not UTF-8 reaches no handler.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StreamMessage {

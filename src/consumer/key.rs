@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use super::error::ConsumerError;
 use super::handler::StreamMessage;
-use crate::types::{json_field, strip_bom};
+use crate::types::{escape_bytes, json_field, strip_bom, unescape_bytes};
 
 pub(super) const KEY_MAX_BYTES: usize = 1024;
 const SOURCES_MAX: usize = 16;
@@ -37,14 +37,19 @@ pub enum MessageKey {
 }
 
 impl MessageKey {
-    /// `None` if the key is missing, empty or too long.
+    /// `None` if the key is missing, empty, too long or not UTF-8. In the last case no later source is tried, because
+    /// different keys could share its value.
     pub(super) fn of(&self, message: &StreamMessage) -> Option<String> {
+        String::from_utf8(self.bytes_of(message)?).ok()
+    }
+
+    fn bytes_of(&self, message: &StreamMessage) -> Option<Vec<u8>> {
         let key = match self {
-            Self::Subject => message.subject.clone(),
-            Self::Tokens(positions) => joined_tokens(&message.subject, positions)?,
-            Self::Header(name) => message.header(name)?.to_owned(),
-            Self::JsonField(path) => json_key(&message.payload, path)?,
-            Self::FirstOf(sources) => sources.iter().find_map(|source| source.of(message))?,
+            Self::Subject => unescape_bytes(&message.subject).into_owned(),
+            Self::Tokens(positions) => unescape_bytes(&joined_tokens(&message.subject, positions)?).into_owned(),
+            Self::Header(name) => unescape_bytes(message.header(name)?).into_owned(),
+            Self::JsonField(path) => json_key_bytes(&message.payload, path)?,
+            Self::FirstOf(sources) => sources.iter().find_map(|source| source.bytes_of(message))?,
         };
 
         (1..=KEY_MAX_BYTES).contains(&key.len()).then_some(key)
@@ -69,6 +74,17 @@ fn joined_tokens(subject: &str, positions: &[usize]) -> Option<String> {
     let tokens: Option<Vec<&str>> = positions.iter().map(token).collect();
 
     Some(tokens?.join("."))
+}
+
+fn json_key_bytes(body: &[u8], path: &str) -> Option<Vec<u8>> {
+    match json_key(body, path) {
+        Some(key) => Some(key.into_bytes()),
+        None if str::from_utf8(body).is_ok() => None,
+        None => {
+            let key = json_key(escape_bytes(body).as_bytes(), path)?;
+            Some(unescape_bytes(&key).into_owned())
+        }
+    }
 }
 
 /// Values stay text, so that a large number is not rounded.
@@ -196,6 +212,23 @@ mod tests {
         }
 
         assert_eq!([key_of("token:2,4", ""), key_of("header:Other", "")], [None, None]);
+    }
+
+    #[test]
+    fn a_key_that_is_not_utf_8_is_none_whatever_the_later_sources_have() {
+        let message = StreamMessage {
+            subject: escape_bytes(b"orders.M\xfcller").into_owned(),
+            headers: vec![("User".to_owned(), escape_bytes(b"M\xfcller").into_owned())],
+            payload: b"{\"id\":7,\"user\":\"M\xfcller\"}"[..].into(),
+            ..StreamMessage::default()
+        };
+        let key_of = |source: &str| source.parse::<MessageKey>().unwrap().of(&message);
+
+        for source in ["subject", "token:2", "header:User", "json:user"] {
+            assert_eq!(key_of(&format!("{source},token:1")), None, "{source}");
+        }
+
+        assert_eq!([key_of("token:1"), key_of("json:id")], ["orders", "7"].map(|key| Some(key.to_owned())));
     }
 
     #[test]

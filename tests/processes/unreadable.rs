@@ -28,6 +28,12 @@ const PERMISSIONS: &str = include_str!("../../nats/permissions.conf");
 /// Header lines that a NATS server passes on, although they are invalid.
 pub(crate) const MALFORMED_HEADERS: [&[u8]; 4] = [b"A: b\rc", b"User: Zo\xeb", b"no colon", b"Two Words: b"];
 
+pub(crate) struct RawMessage {
+    pub(crate) subject: Vec<u8>,
+    /// The headers and the payload.
+    pub(crate) content: Vec<u8>,
+}
+
 /// A NATS client that can send arbitrary bytes.
 pub(crate) struct RawClient {
     stream: TcpStream,
@@ -107,11 +113,22 @@ impl RawClient {
         }
     }
 
+    /// Receives the messages on these subjects from now on.
+    pub(crate) fn subscribe(&mut self, subjects: &str) {
+        self.send(format!("SUB {subjects} {subjects}\r\n").as_bytes());
+        self.flush();
+    }
+
     /// The next message: its headers and payload as text.
     fn answer(&mut self) -> String {
+        String::from_utf8_lossy(&self.next_message().content).into_owned()
+    }
+
+    pub(crate) fn next_message(&mut self) -> RawMessage {
         loop {
-            let mut line = String::new();
-            let bytes = self.read.read_line(&mut line).unwrap();
+            let mut raw_line = Vec::new();
+            let bytes = self.read.read_until(b'\n', &mut raw_line).unwrap();
+            let line = String::from_utf8_lossy(&raw_line);
             assert!(bytes > 0 && !line.starts_with("-ERR"), "the server refuses: {line}");
 
             if line.starts_with("PING") {
@@ -120,9 +137,11 @@ impl RawClient {
 
             if line.starts_with("MSG") || line.starts_with("HMSG") {
                 let bytes: usize = line.split_whitespace().last().unwrap().parse().unwrap();
-                let mut message = vec![0; bytes + 2];
-                self.read.read_exact(&mut message).unwrap();
-                return String::from_utf8_lossy(&message).into_owned();
+                let mut content = vec![0; bytes + 2];
+                self.read.read_exact(&mut content).unwrap();
+
+                let subject = raw_line.split(|byte| *byte == b' ').nth(1).unwrap().to_vec();
+                return RawMessage { subject, content };
             }
         }
     }

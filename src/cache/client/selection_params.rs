@@ -11,7 +11,7 @@ use crate::cache::model::limits::bad_request;
 use crate::cache::model::tags::{MAX_TAGS, split_tags};
 use crate::rpc::CallError;
 use crate::service::ServiceError;
-use crate::types::{Consistency, ErrorCode};
+use crate::types::{Consistency, ErrorCode, key_text};
 
 /// Default number of keys per page.
 const DEFAULT_PAGE_KEYS: usize = 1000;
@@ -188,7 +188,7 @@ impl SelectionParams {
         if operation == "hot" {
             let hot = client.hot_keys(limit).await?;
             let to_json = |hot: &HotKey| {
-                let key = String::from_utf8_lossy(&hot.key);
+                let key = key_text(&hot.key);
                 json!({ "key": key, "per_second": hot.per_second, "node": hot.node })
             };
 
@@ -198,7 +198,7 @@ impl SelectionParams {
         let KeysPage { keys, cursor } = client.keys(&selection, self.cursor.as_deref(), limit).await?;
 
         // Only library users can create keys that are not UTF-8.
-        let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+        let keys: Vec<_> = keys.iter().map(|key| key_text(key)).collect();
         Ok(json!({ "keys": keys, "cursor": cursor }))
     }
 }

@@ -21,7 +21,7 @@ use crate::cache::model::tags::tags_of;
 use crate::cache::protocol::evictions::EvictionSummary;
 use crate::cache::storage::bounded_map::RemovalCause;
 use crate::service::{Grant, Release};
-use crate::types::{PartitionId, Version};
+use crate::types::{PartitionId, Version, key_text};
 
 /// Limit on buffered writes, and on expiries. Beyond it, they are dropped and watchers are notified, so writers never
 /// wait.
@@ -239,7 +239,7 @@ impl ChangeFeed {
 }
 
 fn quote(text: &[u8]) -> String {
-    json_string(&String::from_utf8_lossy(text))
+    json_string(&key_text(text))
 }
 
 fn entry_fields(partition: PartitionId, key: &[u8], version: Version, type_and_tags: &[u8]) -> String {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use heavykeeper::CuckooTopK;
 use parking_lot::Mutex;
 
-use crate::types::{PartitionId, SharedSort, Striped, Time};
+use crate::types::{PartitionId, SharedSort, Striped, Time, key_text};
 
 /// One in this many requests is sampled, pseudo-randomly, so that periodic access patterns are not biased.
 const SAMPLE_INTERVAL: u64 = 16;
@@ -96,7 +96,7 @@ impl HotKeys {
         windows.rotate(now);
 
         let hottest = windows.rates.iter().take(REPORTED_KEYS_MAX);
-        hottest.map(|rate| (String::from_utf8_lossy(&rate.key).into_owned(), rate.per_second)).collect()
+        hottest.map(|rate| (key_text(&rate.key).into_owned(), rate.per_second)).collect()
     }
 }
 

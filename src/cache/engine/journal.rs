@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cache::model::selector::Selector;
 use crate::service::JournalBuffer;
-use crate::types::{PartitionId, Time};
+use crate::types::{PartitionId, Time, key_text};
 
 /// At most one hit and one miss are journalled per interval.
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ impl CacheJournal {
             .try_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due)
             .is_ok()
         {
-            let fields = json!({ "key": String::from_utf8_lossy(key), "partition": partition });
+            let fields = json!({ "key": key_text(key), "partition": partition });
             buffer.add(if is_hit { "cache.hit" } else { "cache.miss" }, fields);
         }
     }
@@ -42,8 +42,8 @@ impl CacheJournal {
 
         let fields = match selector {
             Selector::All => json!({ "all": true }),
-            Selector::Prefix(prefix) => json!({ "prefix": String::from_utf8_lossy(prefix) }),
-            Selector::Tag(tag) => json!({ "tag": String::from_utf8_lossy(tag) }),
+            Selector::Prefix(prefix) => json!({ "prefix": key_text(prefix) }),
+            Selector::Tag(tag) => json!({ "tag": key_text(tag) }),
         };
 
         buffer.count("cache.invalidated", &fields.to_string(), || fields);

@@ -173,10 +173,13 @@ impl Listener {
     /// are invalid.
     pub(crate) fn publish(&self, subject: &str, headers: &[(String, String)], payload: &[u8]) -> bool {
         let head = protocol::encode_publish_head(subject, headers, payload.len());
-        let is_queued = head.is_some_and(|head| self.shared.subscriptions().publish(&head, payload));
-        self.shared.wake_writer.notify_one();
 
-        is_queued
+        head.is_some_and(|head| self.publish_encoded(head.as_bytes(), payload))
+    }
+
+    /// Like `publish`, with everything before the payload encoded already.
+    pub(super) fn publish_encoded(&self, head: &[u8], payload: &[u8]) -> bool {
+        self.shared.update(|subscriptions| subscriptions.publish(head, payload))
     }
 
     /// Watches whether no server accepts the listener although the data connection works, as at `max_connections`.

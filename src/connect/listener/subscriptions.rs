@@ -149,10 +149,10 @@ impl ListenerSubscriptions {
     }
 
     /// Queues a message. Returns false if disconnected or the buffer is full.
-    pub(super) fn publish(&mut self, head: &str, payload: &[u8]) -> bool {
+    pub(super) fn publish(&mut self, head: &[u8], payload: &[u8]) -> bool {
         let is_queued = self.connected && self.unsent.len() < UNSENT_MAX_BYTES;
         if is_queued {
-            [head.as_bytes(), payload, b"\r\n"].iter().for_each(|part| self.unsent.extend_from_slice(part));
+            [head, payload, b"\r\n"].iter().for_each(|part| self.unsent.extend_from_slice(part));
         }
 
         is_queued

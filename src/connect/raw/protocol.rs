@@ -6,6 +6,8 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::types::unescape_bytes;
+
 /// Longer than any valid protocol line.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 /// Upper bound on any server's `max_payload`.
@@ -221,9 +223,41 @@ pub(super) fn encode_request_head(
         return Some(["PUB ", subject, space, reply, " ", payload_bytes.format_into(&mut digits), "\r\n"].concat());
     }
 
-    let lines = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);
-    let block: String = ["NATS/1.0\r\n"].into_iter().chain(lines).chain(["\r\n"]).collect();
+    let block = header_block(headers);
     Some(format!("HPUB {subject}{space}{reply} {} {}\r\n{block}", block.len(), block.len() + payload_bytes))
+}
+
+/// Like `encode_request_head`, for a subject and headers that a stream has delivered. Restores their escaped bytes, and
+/// accepts whatever the server does. Also returns `None` if the message would exceed `max_payload`.
+pub(in crate::connect) fn encode_verbatim_head(
+    subject: &str,
+    reply: &str,
+    headers: &[(String, String)],
+    payload_bytes: usize,
+    max_payload: usize,
+) -> Option<Vec<u8>> {
+    let subject = unescape_bytes(subject);
+    let block = header_block(headers);
+    let block = unescape_bytes(&block);
+    let total_bytes = block.len() + payload_bytes;
+
+    let fits = subject.len() + reply.len() + CONTROL_LINE_OVERHEAD_BYTES <= CONTROL_LINE_BYTES_MAX
+        && total_bytes <= max_payload;
+    let is_one_word = !subject.is_empty() && !subject.iter().any(u8::is_ascii_whitespace);
+    let has_line_feed = headers.iter().any(|(name, value)| name.contains('\n') || value.contains('\n'));
+
+    if !fits || !is_one_word || has_line_feed {
+        return None;
+    }
+
+    let line_end = format!(" {reply} {} {total_bytes}\r\n", block.len());
+    Some([&b"HPUB "[..], &subject[..], line_end.as_bytes(), &block[..]].concat())
+}
+
+fn header_block(headers: &[(String, String)]) -> String {
+    let lines = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);
+
+    ["NATS/1.0\r\n"].into_iter().chain(lines).chain(["\r\n"]).collect()
 }
 
 /// Whether a server's error reports the connection limit of the server or of the account.

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use crate::types::escape_bytes;
+
 /// Prefix of the first line of a header block.
 const HEADER_VERSION_PREFIX: &str = "NATS/1.0";
 
@@ -18,13 +20,23 @@ pub(crate) fn decode_text(bytes: &Bytes, part: &str, problem: &mut Option<String
     lossy.into_owned()
 }
 
-/// Parses a header block, trimming names and values. A line that starts with whitespace continues the previous value.
+/// Parses the header block of a request, recording a problem if it is malformed.
 pub(crate) fn read_headers(block: &Bytes, problem: &mut Option<String>) -> Vec<(String, String)> {
     if block.is_empty() {
         return Vec::new();
     }
 
     let block = decode_text(block, "header block", problem);
+    parse_headers(&block, problem)
+}
+
+/// Parses the header block of a stream's message, with escapes for any bytes that are not UTF-8.
+pub(crate) fn read_stored_headers(block: &[u8]) -> Vec<(String, String)> {
+    parse_headers(&escape_bytes(block), &mut None)
+}
+
+/// Trims names and values. A line that starts with whitespace continues the previous value.
+fn parse_headers(block: &str, problem: &mut Option<String>) -> Vec<(String, String)> {
     let mut headers: Vec<(String, String)> = Vec::new();
     for line in block.lines().skip_while(|line| line.starts_with(HEADER_VERSION_PREFIX)).filter(|line| !line.is_empty())
     {

@@ -14,10 +14,13 @@ use super::consumers::ConsumerApi;
 use super::names::AckSubject;
 use super::responses::{ConsumerInfo, MessageResponse, StoredMessage, unix_nanos};
 use super::stream::StreamInfo;
-use crate::connect::{JetStreamError, PullInbox, Pulled, ServerVersion, StreamClient, StreamDelivery, read_headers};
+use crate::connect::{
+    JetStreamError, PullInbox, Pulled, ServerVersion, StreamClient, StreamDelivery, read_stored_headers,
+};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::options::StartPosition;
+use crate::types::escape_bytes;
 
 const MESSAGE_NOT_FOUND: u64 = 10037;
 /// The start of the names of the short-lived consumers.
@@ -184,7 +187,7 @@ impl<'a> MessageLookup<'a> {
         if !is_oversized {
             let found = self.get(json!({ "seq": sequence })).await?;
 
-            // The server replaces invalid UTF-8 differently, which would give the message another key.
+            // In its JSON, the server replaces invalid UTF-8, which would give the message another key.
             if found.as_ref().is_none_or(|message| !message.subject.contains(char::REPLACEMENT_CHARACTER)) {
                 return Ok(found);
             }
@@ -246,10 +249,10 @@ fn decode_stored(stored: StoredMessage) -> Option<StreamMessage> {
     let bytes_of = |text: Option<String>| BASE64.decode(text.unwrap_or_default()).ok();
 
     Some(StreamMessage {
-        subject: stored.subject,
+        subject: escape_bytes(stored.subject.as_bytes()).into_owned(),
         sequence: stored.seq,
         timestamp_nanos: unix_nanos(stored.time.time()?),
-        headers: read_headers(&bytes_of(stored.hdrs)?.into(), &mut None),
+        headers: read_stored_headers(&bytes_of(stored.hdrs)?),
         payload: bytes_of(stored.data)?.into(),
         ..StreamMessage::default()
     })

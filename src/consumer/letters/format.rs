@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::consumer::handler::StreamMessage;
-use crate::types::RingName;
+use crate::types::{RingName, unescape_bytes};
 
 pub(in crate::consumer) const ID_HEADER: &str = "Nats-Msg-Id";
 pub(in crate::consumer) const SUBJECT_HEADER: &str = "Ring-Subject";
@@ -97,6 +97,8 @@ pub(in crate::consumer) fn is_own_header(name: &str) -> bool {
 
 /// The size that counts towards `max_payload`.
 pub(in crate::consumer) fn wire_bytes(headers: &[(String, String)], body: &[u8]) -> usize {
-    let lines: usize = headers.iter().map(|(name, value)| name.len() + value.len() + ": \r\n".len()).sum();
+    let bytes_of = |text: &str| unescape_bytes(text).len();
+    let lines: usize = headers.iter().map(|(name, value)| bytes_of(name) + bytes_of(value) + ": \r\n".len()).sum();
+
     "NATS/1.0\r\n\r\n".len() + lines + body.len()
 }

@@ -148,7 +148,7 @@ impl LetterStore {
         let mut headers = letter.headers.clone();
         headers.push((ID_HEADER.to_owned(), letter.id.clone()));
 
-        client.store(&self.subject, &headers, letter.body.clone()).await
+        client.store_verbatim(&self.subject, &headers, letter.body.clone()).await
     }
 
     /// Why a letter might not be stored, or might disappear later.

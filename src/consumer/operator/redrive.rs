@@ -20,7 +20,7 @@ use crate::consumer::letters::format::{
     wire_bytes,
 };
 use crate::consumer::relay::bucket::ProgressBucket;
-use crate::types::{RingName, covers};
+use crate::types::{RingName, covers, has_escaped_bytes};
 
 /// Selects letters by the messages that they were. The default selects all.
 #[derive(Default)]
@@ -237,7 +237,7 @@ impl Redrive {
 
         self.check_interest().await?;
 
-        let ack = self.client.store(&subject, &headers, body.into()).await?;
+        let ack = self.client.store_verbatim(&subject, &headers, body.into()).await?;
         self.check_not_mapped(&subject, &ack, bytes).await
     }
 
@@ -264,7 +264,8 @@ impl Redrive {
         let PublishAck { stream, sequence, .. } = ack;
         let mut is_mapped = *stream != self.target().name;
 
-        if !is_mapped && bytes <= MessageLookup::get_max_bytes(&self.client) {
+        // The server's response cannot show a subject that is not UTF-8.
+        if !is_mapped && bytes <= MessageLookup::get_max_bytes(&self.client) && !has_escaped_bytes(subject) {
             let lookup = MessageLookup { client: &self.client, stream: self.target() };
             let stored = lookup.get(json!({ "seq": sequence })).await.unwrap_or_default();
 

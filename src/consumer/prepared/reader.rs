@@ -15,6 +15,7 @@ use crate::consumer::jetstream::consumers::describe_pause;
 use crate::consumer::jetstream::responses::ConsumerInfo;
 use crate::consumer::pull::{PulledMessage, Puller};
 use crate::consumer::scheduler::BUFFERED_WEIGHT_MAX;
+use crate::types::unescape_bytes;
 
 pub(super) const PULL_MESSAGES: u64 = 256;
 /// A crash repeats the messages that finished within this time.
@@ -131,7 +132,9 @@ impl<'a> ConsumerReader<'a> {
         let mut progress = self.partition.progress();
 
         for PulledMessage { mut message, consumer_sequence, bytes } in self.puller.pulled.drain(..) {
-            message.key = layout.key(&message.subject).to_owned();
+            // As with the relay, a key that is not UTF-8 becomes the empty one, which reaches no handler.
+            let key = unescape_bytes(layout.key(&message.subject)).into_owned();
+            message.key = String::from_utf8(key).unwrap_or_default();
             message.subject = layout.without_partition(message.subject);
 
             let lane = lane_of(&message.key);

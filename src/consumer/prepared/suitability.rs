@@ -9,7 +9,7 @@ use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::responses::TransformConfig;
 use crate::consumer::jetstream::stream::{StreamInfo, shell_word};
 use crate::consumer::layout::{KeyPattern, SubjectLayout};
-use crate::types::{PartitionCount, RingName, covers, server_partition};
+use crate::types::{PartitionCount, RingName, covers, server_partition, unescape_bytes};
 
 /// From this version on, a server limits the consumers of a stream that has no limit of its own.
 const DEFAULT_LIMIT_SINCE: ServerVersion = (2, 15, 0);
@@ -156,9 +156,9 @@ impl StreamInfo {
         // A transform applies only to later messages, so the oldest one shows whether any were missed.
         let Some(subject) = &self.oldest_subject(client).await? else { return Ok(layout) };
 
-        let filter = layout.filter(server_partition(layout.key(subject).as_bytes(), partitions));
+        let filter = layout.filter(server_partition(&unescape_bytes(layout.key(subject)), partitions));
 
-        // A subject that is not UTF-8 has been altered, so its hash is unknown.
+        // The server may have altered a subject that is not UTF-8, whose hash is then unknown.
         if covers(&filter, subject) || subject.contains(char::REPLACEMENT_CHARACTER) {
             return Ok(layout);
         }

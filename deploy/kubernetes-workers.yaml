@@ -4,7 +4,7 @@
 #   kubectl create secret generic nats-ring --from-literal=http-token="$(openssl rand -hex 24)"
 #   kubectl apply -f deploy/kubernetes-nats.yaml -f deploy/kubernetes-workers.yaml
 #
-# The stream must exist, with a size limit. See docs/guides/production.md.
+# The stream must exist, with three replicas and a size limit. See docs/guides/production.md.
 
 apiVersion: v1
 kind: Service

@@ -154,6 +154,14 @@ groups:
         annotations:
           summary: "A key or partition of the stream makes no progress"
           description: "Read the cause from nats-ring alerts"
+      - alert: NatsRingStreamUnsafe
+        expr: "nats_ring_alert_active{alert=\"stream-unsafe\"} == 1"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "One NATS server's failure can lose published messages or dead letters"
+          description: "Read the stream and the remedy from nats-ring alerts"
       - alert: NatsRingStateQuota
         expr: "nats_ring_alert_active{alert=\"state-quota\"} == 1"
         for: 1m

@@ -6,6 +6,8 @@ stream.
 
 nats-ring dev --state -- --publish 'seats.>' -- sh -c 'exec uvicorn --port $PORT seats:app'
 nats stream add SEATS --subjects 'seats.>' --max-bytes 100MiB --defaults
+
+On a NATS cluster, add `--replicas 3` to the second command.
 """
 
 import os

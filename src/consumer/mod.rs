@@ -80,6 +80,7 @@ pub(crate) use group::{GroupHandler, MESSAGES_PER_TURN_MAX, count_fitting};
 pub use handler::{Handler, StreamMessage};
 pub(crate) use jetstream::fitness::{Severity, StreamRole, flaws_of};
 pub(crate) use jetstream::stream::{StreamInfo, streams_storing};
+pub(crate) use jetstream::weakness::find_weakness;
 pub use key::MessageKey;
 pub(crate) use layout::{is_literal_token, is_subject_pattern};
 #[cfg(feature = "cli")]

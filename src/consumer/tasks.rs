@@ -255,7 +255,7 @@ impl PartitionTasks {
 
     pub(crate) fn report(&self) -> ConsumerReport {
         let ConsumerContext { settings, handled, failures, dead_lettered, missed, notes, clock, .. } = &*self.context;
-        let StreamFindings { problem, warnings } = self.findings.borrow().clone();
+        let StreamFindings { problem, warnings, weakness } = self.findings.borrow().clone();
 
         let mut report = ConsumerReport {
             stream: settings.stream.clone(),
@@ -269,6 +269,7 @@ impl PartitionTasks {
                 .map(|text| format!("stream {}: {text}", settings.stream)),
             lag_alert: settings.lag_alert,
             warnings: if self.speaks_for_ring() { warnings } else { Vec::new() },
+            weak_letter_stream: weakness,
             ..ConsumerReport::default()
         };
 

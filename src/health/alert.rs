@@ -100,6 +100,8 @@ alert_kinds! {
         StateStalled = "state-stalled",
         /// A consumed stream has removed messages before they were handled.
         ConsumerMissed = "consumer-missed",
+        /// A stream for published messages or dead letters has too few replicas, or does not keep them on disk.
+        StreamUnsafe = "stream-unsafe",
         /// A node cannot reload its file of HTTP tokens, and still accepts the previous tokens.
         TokensInvalid = "tokens-invalid",
         /// Sidecars differ in the statuses and headers that they pass between callers and workers.
@@ -133,7 +135,7 @@ impl AlertKind {
             Self::SelfProbeFailing => 1,
             Self::HookFailing | Self::ServiceDown => 0,
             Self::ConsumerLag | Self::ConsumerStalled | Self::StateStalled => 10,
-            Self::StateQuota | Self::ConsumerMissed | Self::RequestIdsDropped => 0,
+            Self::StateQuota | Self::ConsumerMissed | Self::StreamUnsafe | Self::RequestIdsDropped => 0,
             // A reload can find a file that is still being written.
             Self::TokensInvalid => 2,
         })
@@ -194,6 +196,7 @@ impl AlertKind {
                 "fix the cause; only if a message fails by its own fault, use 'nats-ring stream skip SEQUENCE' or \
                  --dead-letter"
             }
+            Self::StreamUnsafe => "give the stream file storage, and three replicas on a cluster",
             Self::StateQuota => "raise --state-quota on all nodes, or --memory if that is not set",
             Self::ConsumerMissed => {
                 "fix the cause; after a restore, a worker that recognises repeats can catch up with 'nats-ring stream \

@@ -50,6 +50,9 @@ pub struct ConsumerReport {
     /// Settings of the ring's streams that can cost messages, each with its remedy. One node reports them for the ring.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Why the failure of one NATS server would lose dead letters. Other nodes learn of it from the alert.
+    #[serde(skip)]
+    pub(crate) weak_letter_stream: Option<String>,
 }
 
 impl ConsumerReport {

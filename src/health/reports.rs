@@ -157,6 +157,8 @@ pub(crate) struct HealthBoard {
     history: Mutex<ActivityHistory>,
     /// Why this node cannot reload its HTTP tokens. The program sets it, for the node's next report.
     token_file_error: Mutex<Option<String>>,
+    /// Why the failure of one NATS server would lose published messages. A stateful node sets it in the same way.
+    weak_stream: Mutex<Option<String>>,
 }
 
 impl HealthBoard {
@@ -174,6 +176,10 @@ impl HealthBoard {
 
     pub(crate) fn token_file_error(&self) -> MutexGuard<'_, Option<String>> {
         self.token_file_error.lock()
+    }
+
+    pub(crate) fn weak_stream(&self) -> MutexGuard<'_, Option<String>> {
+        self.weak_stream.lock()
     }
 
     fn reports(&self) -> RwLockReadGuard<'_, Reports> {

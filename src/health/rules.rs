@@ -123,6 +123,8 @@ pub(crate) struct RingSignals {
     pub(crate) withdrawal_reason: Option<String>,
     /// The reason that the file of HTTP tokens cannot be reloaded.
     pub(crate) token_file_error: Option<String>,
+    /// Why the failure of one NATS server would lose published messages.
+    pub(crate) weak_stream: Option<String>,
 }
 
 /// One second's sample.
@@ -190,6 +192,9 @@ impl AlertRules {
             AlertKind::ConsumerLag => vitals.consumer.as_ref()?.describe_excessive_lag(),
             AlertKind::ConsumerStalled => vitals.consumer.as_ref()?.stalled.clone(),
             AlertKind::ConsumerMissed => vitals.consumer.as_ref()?.recently_missed.clone(),
+            AlertKind::StreamUnsafe => {
+                ring.weak_stream.clone().or_else(|| vitals.consumer.as_ref()?.weak_letter_stream.clone())
+            }
             AlertKind::StateQuota => vitals.quota_pressure.clone(),
             AlertKind::StateStalled => vitals.state_stall.clone(),
             AlertKind::TokensInvalid => ring.token_file_error.clone(),

@@ -497,7 +497,7 @@ impl StateSettings {
                 async { while run_catching_panic("jobs", jobs.run()).await {} },
                 async { while run_catching_panic("courier", courier.run()).await {} },
                 async { while run_catching_panic("publisher", publisher.run()).await {} },
-                async { while run_catching_panic("stream check", sink.monitor(&executor.store)).await {} },
+                async { while run_catching_panic("stream check", sink.monitor(executor)).await {} },
                 async { while run_catching_panic("maintenance", maintain(&executor.store)).await {} },
                 async { while run_catching_panic("resumption", resumption::run(&executor.store)).await {} },
                 room_reports::exchange(executor, &*bus, &room_subject, &node),

@@ -1,6 +1,6 @@
 //! The one table that says which settings of a stream are harmful or impossible for each use of it. Does no I/O.
 //!
-//! Any other setting is supported. The table is applied at startup, and again while a node runs.
+//! Any other setting is supported, but see `weakness`. The table is applied at startup, and again while a node runs.
 
 use super::stream::{StreamInfo, shell_word};
 use crate::consumer::error::ConsumerError;
@@ -116,12 +116,6 @@ const RULES: &[FitnessRule] = &[
         applies: |stream, role| has_unsafe_filters(stream, role) && stream.has_interest_retention(),
         problem: UNSAFE_FILTERS,
         remedy: "do not purge by subject, or upgrade nats-server",
-    },
-    FitnessRule {
-        severity: Harmful,
-        applies: |stream, role| matches!(role, DeadLetters) && stream.is_volatile(),
-        problem: "can lose dead letters when its server stops",
-        remedy: "give --dead-letter a subject of a stream with file storage and the default persist mode",
     },
     FitnessRule {
         severity: Harmful,

@@ -237,6 +237,8 @@ pub(crate) struct OriginError {
 
 #[derive(Deserialize)]
 pub(crate) struct ClusterInfo {
+    /// A single server omits it.
+    pub(crate) name: Option<String>,
     pub(crate) leader: Option<String>,
     pub(crate) replicas: Option<Vec<PeerInfo>>,
 }

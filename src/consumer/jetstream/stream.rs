@@ -13,6 +13,8 @@ use crate::connect::{JetStreamError, ServerVersion, StreamClient};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::layout::is_token;
 
+/// Follows a command that creates a stream. A single server would reject the flag.
+pub(in crate::consumer) const CLUSTER_ADVICE: &str = "on a cluster, add --replicas 3";
 const STREAM_NOT_FOUND: u64 = 10059;
 /// The size that a stream stores with each message besides its subject, at most.
 const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -69,7 +71,7 @@ impl StreamInfo {
     pub(in crate::consumer) async fn fetch(client: &StreamClient, name: &str) -> Result<Self, ConsumerError> {
         Self::find(client, name).await?.ok_or_else(|| {
             let command = format!("nats stream add {} --subjects SUBJECTS --max-bytes SIZE", shell_word(name));
-            let remedy = format!("create it with: {command} --defaults");
+            let remedy = format!("create it with: {command} --defaults; {CLUSTER_ADVICE}");
 
             ConsumerError::unsuitable(format!("there is no stream {name}"), remedy)
         })
@@ -214,6 +216,10 @@ impl StreamInfo {
 
     pub(in crate::consumer) fn keeps_acked_messages(&self) -> bool {
         self.config.retention == Retention::Limits
+    }
+
+    pub(super) fn is_in_cluster(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.name.is_some())
     }
 
     pub(in crate::consumer) fn is_leaderless(&self) -> bool {

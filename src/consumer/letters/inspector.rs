@@ -14,7 +14,7 @@ use crate::consumer::jetstream::consumers::ConsumerApi;
 use crate::consumer::jetstream::fitness::{StreamRole, check_possible};
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::responses::{ConsumerInfo, Page};
-use crate::consumer::jetstream::stream::{StreamInfo, shell_word, stream_storing};
+use crate::consumer::jetstream::stream::{CLUSTER_ADVICE, StreamInfo, shell_word, stream_storing};
 use crate::consumer::jetstream::transform::SubjectTransform;
 use crate::service::BoxError;
 use crate::types::{Clock, Time, covers};
@@ -176,8 +176,8 @@ fn identity_of(consumer: &ConsumerInfo) -> String {
 
 fn has_no_stream(subject: &str) -> ConsumerError {
     let subjects = shell_word(subject);
-    let remedy =
-        format!("to create one, run: nats stream add DEAD --subjects {subjects} --max-bytes 100MiB --defaults");
+    let command = format!("nats stream add DEAD --subjects {subjects} --max-bytes 100MiB --defaults");
+    let remedy = format!("to create one, run: {command}; {CLUSTER_ADVICE}");
 
     ConsumerError::unsuitable(format!("no stream stores the dead-letter subject {subject}"), remedy)
 }

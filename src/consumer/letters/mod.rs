@@ -7,4 +7,4 @@ mod store;
 
 pub(super) use format::DeadLetter;
 pub(super) use inspector::check_dead_letter;
-pub(super) use store::LetterStore;
+pub(super) use store::{LetterFindings, LetterStore};

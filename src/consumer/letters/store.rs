@@ -8,9 +8,10 @@ use super::inspector::{DeniedEndpoints, LetterInspector, LetterStream};
 use crate::connect::{JetStreamError, PublishAck, StreamClient};
 use crate::consumer::jetstream::fitness::{Severity, StreamRole, flaws_of};
 use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::jetstream::weakness::find_weakness;
 use crate::service::BoxError;
-use crate::types::Clock;
 use crate::types::guard::{self, Guard};
+use crate::types::{Clock, RingName};
 
 /// With room for fewer letters, concurrent ones could exceed a limit.
 const CONCURRENT_LETTERS_MAX: u64 = 4096;
@@ -21,6 +22,14 @@ const IDS_MAX: usize = 64;
 
 const DENIAL_WARNING: &str = "this user cannot check that dead letters are kept: allow $JS.API.STREAM.INFO.<their \
     stream>, $JS.API.STREAM.MSG.GET.<their stream> and $JS.API.CONSUMER.LIST.<their stream>, and restart the node";
+
+#[derive(Default)]
+pub(in crate::consumer) struct LetterFindings {
+    /// Why a letter might not be stored, or might disappear later.
+    pub(in crate::consumer) warnings: Vec<String>,
+    /// Why the failure of one server would lose letters.
+    pub(in crate::consumer) weakness: Option<String>,
+}
 
 pub(in crate::consumer) struct LetterStore {
     subject: String,
@@ -151,24 +160,37 @@ impl LetterStore {
         client.store_verbatim(&self.subject, &headers, letter.body.clone()).await
     }
 
-    /// Why a letter might not be stored, or might disappear later.
-    pub(in crate::consumer) async fn warnings(
+    pub(in crate::consumer) async fn check(
         &self,
         client: &StreamClient,
         clock: &dyn Clock,
+        ring: &RingName,
         consumed: &StreamInfo,
-    ) -> Vec<String> {
-        let mut warnings = match self.inspector(client, clock).stream().await {
-            Ok(Some(stream)) => self.describe_flaws(&stream, consumed),
-            Ok(None) => Vec::new(),
-            Err(error) => vec![format!("cannot check the stream of the dead letters: {error}")],
-        };
+    ) -> LetterFindings {
+        let inspected = self.inspect(&self.inspector(client, clock), ring, consumed).await;
+
+        let mut findings = inspected.unwrap_or_else(|error| LetterFindings {
+            warnings: vec![format!("cannot check the stream of the dead letters: {error}")],
+            weakness: None,
+        });
 
         if !self.denied.lock().is_empty() {
-            warnings.push(DENIAL_WARNING.to_owned());
+            findings.warnings.push(DENIAL_WARNING.to_owned());
         }
 
-        warnings
+        findings
+    }
+
+    async fn inspect(
+        &self,
+        inspector: &LetterInspector<'_>,
+        ring: &RingName,
+        consumed: &StreamInfo,
+    ) -> Result<LetterFindings, JetStreamError> {
+        let Some(stream) = inspector.stream().await? else { return Ok(LetterFindings::default()) };
+        let weakness = find_weakness(inspector.client, ring, &stream.info).await?;
+
+        Ok(LetterFindings { warnings: self.describe_flaws(&stream, consumed), weakness })
     }
 
     fn describe_flaws(&self, stream: &LetterStream, consumed: &StreamInfo) -> Vec<String> {

@@ -4,6 +4,7 @@ use crate::consumer::context::ConsumerContext;
 use crate::consumer::jetstream::fitness::{Severity, StreamRole, flaws_of};
 use crate::consumer::jetstream::mirror::OriginCheck;
 use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::letters::LetterFindings;
 use crate::consumer::prepared::shared::PreparedStream;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -12,6 +13,8 @@ pub(in crate::consumer) struct StreamFindings {
     pub(in crate::consumer) problem: Option<String>,
     /// Settings that do harm only when something else happens.
     pub(in crate::consumer) warnings: Vec<String>,
+    /// Why the failure of one server would lose dead letters.
+    pub(in crate::consumer) weakness: Option<String>,
 }
 
 pub(in crate::consumer) struct StreamMonitor<'a> {
@@ -52,7 +55,10 @@ impl<'a> StreamMonitor<'a> {
             findings.problem = self.origins.problem(&self.consumer.client, &stream).await;
         }
 
-        findings.warnings.extend(self.check_letters(&stream).await);
+        let letters = self.check_letters(&stream).await;
+        findings.warnings.extend(letters.warnings);
+        findings.weakness = letters.weakness;
+
         self.log_changes(&findings, stream.state.last_seq);
         self.latest = findings.clone();
 
@@ -60,11 +66,11 @@ impl<'a> StreamMonitor<'a> {
     }
 
     /// Nothing stalls until a message fails, and its key then raises the alert.
-    async fn check_letters(&self, consumed: &StreamInfo) -> Vec<String> {
-        let ConsumerContext { letters, client, clock, .. } = self.consumer;
-        let Some(letters) = letters else { return Vec::new() };
+    async fn check_letters(&self, consumed: &StreamInfo) -> LetterFindings {
+        let ConsumerContext { letters, client, clock, ring, .. } = self.consumer;
+        let Some(letters) = letters else { return LetterFindings::default() };
 
-        letters.warnings(client, &**clock, consumed).await
+        letters.check(client, &**clock, ring, consumed).await
     }
 
     fn log_changes(&self, findings: &StreamFindings, sequence: u64) {

@@ -62,6 +62,11 @@ impl Ring {
         (self.inner.router.health(), self.inner.parts.clock.now())
     }
 
+    /// Sets or clears the condition of the alert `stream-unsafe` for published messages.
+    pub(crate) fn report_weak_stream(&self, weakness: Option<String>) {
+        *self.inner.router.health().weak_stream() = weakness;
+    }
+
     /// This node's progress in its stream, if it is a [consumer](crate::consumer). [`Ring::health`] has that of all nodes.
     pub fn consumer_report(&self) -> Option<ConsumerReport> {
         self.inner.parts.service.vitals().consumer
@@ -397,6 +402,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
         excess_share,
         withdrawal_reason: ring.inner.withdrawal.latest().reason,
         token_file_error: ring.inner.router.health().token_file_error().clone(),
+        weak_stream: ring.inner.router.health().weak_stream().clone(),
     }
 }
 

@@ -45,8 +45,8 @@ pub(in crate::state) trait MessageSink: Send + Sync + 'static {
     /// Returns once a stream has stored the message, or fails within a few seconds.
     async fn store(&self, message: OutgoingMessage) -> Result<(), String>;
 
-    /// Reports unfit streams to `store`, for as long as there is anything to check.
-    async fn monitor(&self, _store: &StateStore) {}
+    /// Reports unfit and weak streams, for as long as there is anything to check.
+    async fn monitor(&self, _executor: &TurnExecutor) {}
 }
 
 type Batch = Vec<(MessageId, PendingMessage)>;

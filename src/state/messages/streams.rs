@@ -1,4 +1,4 @@
-//! Stores messages in JetStream, and checks that the streams that receive them can store each message once.
+//! Stores messages in JetStream, and checks that the streams that receive them store each message once, and safely.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use serde_json::Value;
 
 use super::publisher::MessageSink;
 use crate::connect::{JetStreamError, StreamClient};
-use crate::consumer::{Severity, StreamInfo, StreamRole, flaws_of, streams_storing};
+use crate::consumer::{Severity, StreamInfo, StreamRole, find_weakness, flaws_of, streams_storing};
 use crate::state::data::rows::OutgoingMessage;
-use crate::state::turns::store::StateStore;
+use crate::state::turns::executor::TurnExecutor;
 use crate::state::turns::subjects::matches_pattern;
-use crate::types::Backoff;
+use crate::types::{Backoff, RingName};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The interval grows to this while checks fail, as they do for a user who may only publish.
@@ -35,6 +35,13 @@ impl UnfitStream {
 
         Some(Self { reason: flaw.to_string(), blocked_subjects: blocked.into_iter().map(str::to_owned).collect() })
     }
+}
+
+#[derive(Default)]
+struct SinkFindings {
+    unfit: Vec<UnfitStream>,
+    /// Describes the first stream that would lose messages in the failure of one server.
+    weakness: Option<String>,
 }
 
 pub(in crate::state) struct JetStreamSink {
@@ -60,19 +67,23 @@ impl JetStreamSink {
         self.unfit().iter().find(blocks).map_or(Ok(()), |stream| Err(stream.reason.clone()))
     }
 
-    async fn find_unfit(&self) -> Result<Vec<UnfitStream>, JetStreamError> {
-        let mut unfit = Vec::new();
+    async fn check_streams(&self, ring: &RingName) -> Result<SinkFindings, JetStreamError> {
+        let mut findings = SinkFindings::default();
 
         for pattern in &self.patterns {
             let names = streams_storing(&self.client, pattern).await?;
 
             for name in names.iter().take(STREAMS_MAX) {
                 let stream = StreamInfo::query(&self.client, name, Value::Null).await?;
-                unfit.extend(UnfitStream::of(&stream));
+                findings.unfit.extend(UnfitStream::of(&stream));
+
+                if findings.weakness.is_none() {
+                    findings.weakness = find_weakness(&self.client, ring, &stream).await?;
+                }
             }
         }
 
-        Ok(unfit)
+        Ok(findings)
     }
 }
 
@@ -85,15 +96,19 @@ impl MessageSink for JetStreamSink {
         stored.map(drop).map_err(|error| describe_rejection(&error))
     }
 
-    async fn monitor(&self, store: &StateStore) {
+    async fn monitor(&self, executor: &TurnExecutor) {
         let mut interval = Backoff::new(CHECK_INTERVAL, CHECK_INTERVAL_MAX);
 
         while !self.patterns.is_empty() {
-            match self.find_unfit().await {
-                Ok(unfit) => {
-                    store.set_stream_problem(unfit.first().map(|stream| stream.reason.clone()));
+            match self.check_streams(&executor.publish_rules.ring).await {
+                Ok(SinkFindings { unfit, weakness }) => {
+                    executor.store.set_stream_problem(unfit.first().map(|stream| stream.reason.clone()));
                     *self.unfit() = unfit;
                     interval.reset();
+
+                    if let Some(ring) = executor.ring.get().and_then(|ring| ring.upgrade()) {
+                        ring.report_weak_stream(weakness);
+                    }
                 }
                 Err(error) => tracing::debug!(%error, "cannot check the streams that turns publish to"),
             }

@@ -9,6 +9,7 @@ use crate::common::node::NodeProcess;
 use crate::workers::fixture::{LIMIT, WorkerRing};
 
 const FAIL: &str = r#""fail""#;
+const WRITES_TO_STREAMS: &str = "--partitions 1 --publish events.* --consume ORDERS --dead-letter dead.x";
 
 #[tokio::test]
 async fn skipped_messages_are_logged_and_have_no_effect_after_a_drain_or_a_crash() {
@@ -215,4 +216,52 @@ async fn a_replicated_stream_of_the_oldest_server_takes_a_rejected_message_after
 
     ring.billing.nats("stream edit EVENTS --max-msgs 10 --dupe-window 5s --force").await;
     assert_eq!(ring.stored_messages("EVENTS", 2).await, ["0", "1"]);
+}
+
+/// Returns the alert's line, once it has `detail` and the ring is degraded because of it.
+async fn wait_for_unsafe_stream(ring: &StatefulRing, detail: &str) -> String {
+    let alert = ring.billing.wait_for_line("alerts", detail).await;
+    ring.billing.wait_for_output("status", &["billing: degraded", "alert stream-unsafe is active"]).await;
+
+    alert
+}
+
+#[tokio::test]
+async fn on_a_cluster_a_ring_is_degraded_until_its_messages_and_dead_letters_have_three_replicas() {
+    let servers = NatsCluster::start();
+    servers.connect().await;
+
+    let mut ring = StatefulRing::new().await;
+    ring.billing = WorkerRing::new(servers.url()).await;
+
+    for stream in ["ORDERS", "EVENTS", "DEAD"] {
+        ring.billing.add_stream(stream, json!({})).await;
+    }
+
+    ring.spawn("w1", &format!("{WRITES_TO_STREAMS} {PATIENT}"), SCRIPTED);
+    ring.settled().await;
+
+    for stream in ["EVENTS", "DEAD"] {
+        let alert = wait_for_unsafe_stream(&ring, &format!("stream {stream} has 1 of 3 replicas")).await;
+        ring.billing.follow(&alert).await;
+    }
+
+    ring.billing.wait_for_line("status", "billing: healthy").await;
+}
+
+#[tokio::test]
+async fn on_a_single_server_a_ring_is_degraded_only_while_its_messages_are_in_memory() {
+    let mut ring = StatefulRing::new().await;
+
+    for (stream, storage) in [("ORDERS", "file"), ("EVENTS", "memory"), ("DEAD", "file")] {
+        ring.billing.add_stream(stream, json!({ "storage": storage })).await;
+    }
+
+    ring.spawn("w1", &format!("{WRITES_TO_STREAMS} {PATIENT}"), SCRIPTED);
+    ring.settled().await;
+    wait_for_unsafe_stream(&ring, "stream EVENTS can lose messages when its servers stop").await;
+
+    ring.billing.nats("stream rm EVENTS --force").await;
+    ring.billing.nats("stream add EVENTS --subjects events.* --defaults").await;
+    ring.billing.wait_for_line("status", "billing: healthy").await;
 }

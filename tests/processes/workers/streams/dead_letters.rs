@@ -199,10 +199,10 @@ async fn letters_that_expire_cause_a_warning_until_the_advice_is_followed() {
 }
 
 #[tokio::test]
-async fn letters_in_memory_cause_a_warning_and_those_in_files_survive_a_server_restart() {
+async fn letters_in_memory_cause_an_alert_and_those_in_files_survive_a_server_restart() {
     let mut group = group_with_letters(NatsServer::start(), json!({ "storage": "memory" })).await;
     let ring = group.join_with_dead_letters("a").await;
-    wait_for_warning(&ring, "give --dead-letter a subject of a stream with file storage").await;
+    group.billing.wait_for_line("alerts", "stream DEAD can lose messages when its servers stop").await;
     ring.shutdown().await.unwrap();
 
     group.billing.nats("stream add KEPT --subjects kept.x --storage file --defaults").await;

@@ -14,7 +14,7 @@ use super::format::framing::RingKind;
 use super::pacing::{RequestPacing, is_transient};
 use super::progress::with_progress;
 use super::state_target::StateTarget;
-use super::target::{Outcome, Target};
+use super::target::{OnExisting, Outcome, Target};
 use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
@@ -41,8 +41,21 @@ pub(in crate::cli) struct ImportArgs {
     /// Replace the values of keys that exist
     #[arg(long)]
     overwrite: bool,
+    /// Keep keys that exist, even if their state differs from the file; a cache does so by default
+    #[arg(long, conflicts_with = "overwrite")]
+    skip_existing: bool,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+impl ImportArgs {
+    fn on_existing(&self) -> OnExisting {
+        match (self.overwrite, self.skip_existing) {
+            (true, _) => OnExisting::Overwrite,
+            (false, true) => OnExisting::Skip,
+            (false, false) => OnExisting::Compare,
+        }
+    }
 }
 
 /// The command's JSON output.
@@ -89,7 +102,7 @@ pub(in crate::cli) async fn run(args: ImportArgs) -> CommandResult {
                 import(open, file, &prefix, &connection, &report).await
             }
             RingKind::State => {
-                let open = async |checked| StateTarget::open(&connection, checked, &prefix, args.overwrite).await;
+                let open = async |checked| StateTarget::open(&connection, checked, &prefix, args.on_existing()).await;
                 import(open, file, &prefix, &connection, &report).await
             }
         }

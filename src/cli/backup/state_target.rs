@@ -12,17 +12,56 @@ use super::connection::RingConnection;
 use super::format::fields::wall_time;
 use super::format::reader::NumberedRecord;
 use super::format::state::StateRecord;
-use super::target::{Outcome, Target};
+use super::target::{OnExisting, Outcome, Target};
 use crate::cli::common::client::call_failure;
 use crate::cli::common::exit::{CliError, Code};
+use crate::cli::common::output::printable;
 use crate::rpc::CallError;
-use crate::state::{ImportPlan, SourcePosition, StateBackupClient};
+use crate::state::{ImportOutcome, ImportPlan, SourcePosition, StateBackupClient};
+use crate::types::key_text;
+
+/// Keeps the error readable if a whole ring differs from the file.
+const NAMED_KEYS_MAX: usize = 100;
+
+/// The keys whose state or timers in the ring differ from the file.
+#[derive(Default)]
+struct DifferentKeys {
+    count: usize,
+    /// The first ones, in quotes.
+    names: Vec<String>,
+}
+
+impl DifferentKeys {
+    fn add(&mut self, key: &[u8]) {
+        self.count += 1;
+
+        if self.names.len() < NAMED_KEYS_MAX {
+            self.names.push(format!("'{}'", printable(&key_text(key))));
+        }
+    }
+
+    fn require_none(&self) -> Result<(), CliError> {
+        let names = match self.count - self.names.len() {
+            _ if self.count == 0 => return Ok(()),
+            0 => self.names.join(", "),
+            more => format!("{} and {more} more", self.names.join(", ")),
+        };
+
+        let message = format!(
+            "these keys have another state or other timers than in the file, and were not imported: {names}; finish \
+             the import with --overwrite to replace them, or with --skip-existing to keep them"
+        );
+
+        Err(CliError::new(Code::NotSafe, message))
+    }
+}
 
 pub(super) struct StateTarget<'a> {
     connection: &'a RingConnection,
     state: StateBackupClient,
-    overwrite: bool,
+    on_existing: OnExisting,
     plan: ImportPlan,
+    different: DifferentKeys,
 }
 
 impl<'a> StateTarget<'a> {
@@ -31,7 +70,7 @@ impl<'a> StateTarget<'a> {
         connection: &'a RingConnection,
         CheckedFile { keyless, mut summary }: CheckedFile<StateRecord>,
         prefix: &str,
-        overwrite: bool,
+        on_existing: OnExisting,
     ) -> Result<Self, CliError> {
         summary.positions = complete_positions(&keyless)?;
         summary.origin = keyless.into_iter().find_map(|numbered| match numbered.record {
@@ -43,7 +82,7 @@ impl<'a> StateTarget<'a> {
         let censuses = connection.query_all(|partition| state.census(partition, "")).await?;
         let plan =
             ImportPlan::new(summary, prefix, &censuses).map_err(|problem| CliError::new(Code::NotSafe, problem))?;
-        check_earlier_imports(&plan, overwrite)?;
+        check_earlier_imports(&plan, on_existing == OnExisting::Overwrite)?;
 
         let keeps_ids = connection.query_all(|partition| state.begin_import(partition, &plan)).await?;
 
@@ -52,7 +91,7 @@ impl<'a> StateTarget<'a> {
             let _ = writeln!(io::stderr(), "nats-ring: {warning}");
         }
 
-        Ok(Self { connection, state, overwrite, plan })
+        Ok(Self { connection, state, on_existing, plan, different: DifferentKeys::default() })
     }
 }
 
@@ -107,15 +146,26 @@ impl Target for StateTarget<'_> {
         batch: &[NumberedRecord<StateRecord>],
     ) -> Result<Vec<Result<Outcome, CallError>>, CliError> {
         let now = wall_time();
-        let items = batch.iter().filter_map(|numbered| numbered.record.to_item(numbered.line, now));
-        let replies =
-            self.state.import(&self.plan, items, self.overwrite).await.map_err(|error| call_failure(error.into()))?;
+        let items = Vec::from_iter(batch.iter().filter_map(|numbered| numbered.record.to_item(numbered.line, now)));
+        let keys = Vec::from_iter(items.iter().map(|(key, _)| key.clone()));
 
-        let outcome = |is_stored| if is_stored { Outcome::Stored } else { Outcome::Existing };
+        let replies = self.state.import(&self.plan, items.into_iter(), self.on_existing == OnExisting::Overwrite).await;
+        let replies = replies.map_err(|error| call_failure(error.into()))?;
+
+        for (key, reply) in keys.iter().zip(&replies) {
+            if matches!(reply, Ok(ImportOutcome::Different)) && self.on_existing == OnExisting::Compare {
+                self.different.add(key);
+            }
+        }
+
+        let outcome = |outcome| if outcome == ImportOutcome::Stored { Outcome::Stored } else { Outcome::Existing };
         Ok(replies.into_iter().map(|reply| reply.map(outcome)).collect())
     }
 
     async fn finish(self) -> Result<u64, CliError> {
+        // A paused ring stays paused. Otherwise timers would fire, and fire again after an import with `--overwrite`.
+        self.different.require_none()?;
+
         self.connection.query_all(|partition| self.state.finish_import(partition, &self.plan)).await?;
 
         Ok(0)

@@ -13,6 +13,15 @@ pub(super) enum Outcome {
     Expired,
 }
 
+/// What to do with a key that exists in the ring.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnExisting {
+    /// Keep it, and fail in the end if it differs from the file.
+    Compare,
+    Skip,
+    Overwrite,
+}
+
 pub(super) trait Target {
     type Record: Record;
 

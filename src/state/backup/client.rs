@@ -17,12 +17,32 @@ use crate::state::data::frozen::KeyItem;
 use crate::state::data::imported::SourcePosition;
 use crate::state::data::sends::SendMarks;
 use crate::state::operator::client::StateClient;
-use crate::state::protocol::inspection::{decode, decode_extended, encode};
+use crate::state::protocol::inspection::{decode_extended, encode};
 use crate::state::protocol::operation::InternalOperation;
 use crate::types::{KeyHash, PartitionCount, PartitionId};
 
 /// A request has this many positions and lanes at most, unless one position has more lanes.
 const REQUEST_MAX_LANES: usize = 1024;
+
+/// What has become of one imported item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ImportOutcome {
+    Stored,
+    /// The ring has the item already.
+    Present,
+    /// The key keeps another state or other timers.
+    Different,
+}
+
+impl ImportOutcome {
+    fn decode(reply: &[u8]) -> Result<Self, ServiceError> {
+        Ok(match decode_extended::<bool, bool>(reply)? {
+            (true, _) => Self::Stored,
+            (false, Some(true)) => Self::Different,
+            (false, _) => Self::Present,
+        })
+    }
+}
 
 pub(crate) struct StateBackupClient {
     caller: Arc<dyn Caller>,
@@ -88,13 +108,13 @@ impl StateBackupClient {
         Ok((response, marks))
     }
 
-    /// Stores items in any order, with one message per owner. A result is false if the key keeps what it has.
+    /// Stores items in any order, with one message per owner.
     pub(crate) async fn import(
         &self,
         plan: &ImportPlan,
         items: impl Iterator<Item = (Bytes, KeyItem)>,
         overwrite: bool,
-    ) -> Result<Vec<Result<bool, CallError>>, ServiceError> {
+    ) -> Result<Vec<Result<ImportOutcome, CallError>>, ServiceError> {
         let fingerprint = plan.file.has_pending_work().then_some(plan.id.fingerprint);
 
         let call = |(key, item)| {
@@ -108,7 +128,7 @@ impl StateBackupClient {
         let calls = items.map(call).collect::<Result<_, ServiceError>>()?;
         let replies = self.caller.call_many(calls, self.timeout).await;
 
-        Ok(replies.into_iter().map(|reply| Ok(decode(&reply?.payload)?)).collect())
+        Ok(replies.into_iter().map(|reply| Ok(ImportOutcome::decode(&reply?.payload)?)).collect())
     }
 
     /// Tells a partition that the import begins, and gives it the file's stream positions. Returns false if it will

@@ -1,5 +1,6 @@
 //! Stores one record of an import, between two turns of its key. Start at `store`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,7 @@ use crate::state::api::handler::TurnOutput;
 use crate::state::api::turn::{TimerUpdate, TurnEffects, Update};
 use crate::state::data::frozen::{JobItem, KeyItem, SendItem};
 use crate::state::data::job::{JobStatus, KeyJob};
+use crate::state::data::partition::KeyEntry;
 use crate::state::data::rows::{MESSAGE_ID_HEADER, OutgoingMessage, Row};
 use crate::state::data::sends::{KeySend, SendRow};
 use crate::state::data::timers::TIMER_DELAY_MAX;
@@ -62,9 +64,12 @@ pub(in crate::state) async fn store(
 
     let entry_effects = |state, timers| TurnEffects { cancels_jobs: owns_jobs, ..entry_effects(state, timers) };
 
+    let is_kept = exists && !overwrite;
+    let differs = is_kept && !is_ignored && differs_from(&item, executor.store.owned(grant)?.data.keys().get(&key));
+
     let effects = match item {
         _ if is_ignored => None,
-        KeyItem::Entry { .. } | KeyItem::TimedEntry { .. } if !overwrite && exists => None,
+        KeyItem::Entry { .. } | KeyItem::TimedEntry { .. } if is_kept => None,
         KeyItem::Entry { state, timer, .. } => {
             Some(entry_effects(state, vec![TimerUpdate { name: None, delay: timer, id: timer_id }]))
         }
@@ -85,10 +90,27 @@ pub(in crate::state) async fn store(
         }
     };
 
-    let output = TurnOutput { reply: encode(&effects.is_some())?, effects: effects.unwrap_or_default() };
+    let reply = encode(&(effects.is_some(), Some(differs)))?;
+    let output = TurnOutput { reply, effects: effects.unwrap_or_default() };
     let finished = executor.finish_turn(grant, turn, Ok(output));
 
     finished.map_err(|error| explain_failure(executor, grant, request.payload.len(), error))
+}
+
+/// Whether the item is an entry with another state or other timers than the key has. The times of timers do not count,
+/// because each import converts them to delays.
+fn differs_from(item: &KeyItem, existing: Option<&KeyEntry>) -> bool {
+    let (state, timers) = match item {
+        KeyItem::Entry { state, timer, .. } => (state, BTreeSet::from_iter(timer.map(|_| None))),
+        KeyItem::TimedEntry { state, timers } => (state, timers.iter().map(|timer| timer.name.as_deref()).collect()),
+        KeyItem::Message { .. } | KeyItem::Send(_) | KeyItem::Job(_) => return false,
+    };
+
+    existing.is_none_or(|entry| {
+        let own_timers = BTreeSet::from_iter(entry.timers.all().iter().map(|timer| timer.name.as_deref()));
+
+        entry.state != *state || own_timers != timers
+    })
 }
 
 fn entry_effects(state: Option<Arc<str>>, mut timers: Vec<TimerUpdate>) -> TurnEffects {

@@ -117,7 +117,8 @@ operations! {
     /// Takes an `ImportStart`, extended by `ImportDetails`. The empty response is extended by whether the partition has
     /// that origin now.
     BeginImport = "$import-positions", Write, Sync;
-    /// Takes an `ImportRequest`, extended by `RecordDetails`. Returns false if the key keeps what it has.
+    /// Takes an `ImportRequest`, extended by `RecordDetails`. Returns false if the key keeps what it has,
+    /// extended by whether that differs from the record.
     Import = "$import", Write, Sync;
     /// Takes an `ImportId`, once all records of that import are stored.
     FinishImport = "$finish-import", Write, Sync;

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::process::Stdio;
+use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -55,14 +56,14 @@ async fn state_timers_and_unpublished_messages_move_to_a_ring_with_other_partiti
     assert!((3000.0..3660.0).contains(&cart.json()["timer"].as_f64().unwrap()), "{}", cart.text());
 
     ring.respond("t1", "cart", r#"{"state":7}"#).await;
-    let repeated = ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    let repeated = ring.billing.run(&format!("import {file} --platform target --skip-existing"), 0).await;
     assert!(repeated.contains("skipped 3 whose keys exist"), "{repeated}");
     assert_eq!(ring.state("t1", "cart").await, 7);
     assert_eq!(get(ring.node("t1"), "/v1/state/sender").await.json()["pending_messages"], 2);
 
     ring.billing.add_stream("SEEN", json!({})).await;
     assert_eq!(ring.stored_messages("SEEN", 2).await, ["first", "second"]);
-    ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    ring.billing.run(&format!("import {file} --platform target --skip-existing"), 0).await;
 
     eventually(LIMIT, "the repeated messages are published", || async {
         let sender = get(ring.node("t1"), "/v1/state/sender").await;
@@ -75,6 +76,40 @@ async fn state_timers_and_unpublished_messages_move_to_a_ring_with_other_partiti
     std::fs::write(&overdue, r#"{"key":"cart","state":1,"timer_at":"2001-01-01T00:00:00Z"}"#).unwrap();
     ring.billing.run(&format!("import {overdue} --platform target --overwrite"), 0).await;
     ring.wait_for_state("t1", "cart", json!(1001)).await;
+}
+
+#[tokio::test]
+async fn an_import_fails_and_names_the_keys_that_differ_unless_it_may_skip_or_overwrite_them() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    let file = file_in(&ring, "state.jsonl");
+    let import = async |flag: &str, code| ring.billing.run(&format!("import {file} {flag}"), code).await;
+
+    let lines = [
+        r#"{"key":"early","state":10}"#,
+        r#"{"key":"equal","state":1}"#,
+        r#"{"key":"timed","state":1,"timer_at":"LATER"}"#,
+        r#"{"key":"fresh","state":{"total":1.10},"timer_at":"LATER"}"#,
+    ];
+    let later = humantime::format_rfc3339(SystemTime::now() + Duration::from_secs(3600));
+    std::fs::write(&file, lines.join("\n").replace("LATER", &later.to_string())).unwrap();
+
+    for key in ["early", "equal", "timed"] {
+        ring.add("w1", key, 1).await;
+    }
+
+    // The second run finds the key that the first has imported, as it would after an interruption.
+    for _ in 0..2 {
+        let error = import("", 11).await;
+        let named = ["'early'", "'timed'", "'equal'", "'fresh'"].map(|key| error.contains(key));
+        assert_eq!(named, [true, true, false, false], "{error}");
+    }
+
+    assert!(import("--skip-existing", 0).await.contains("skipped 4"));
+    assert_eq!(ring.state("w1", "early").await, 1);
+
+    import("--overwrite", 0).await;
+    assert_eq!(ring.state("w1", "early").await, 10);
+    assert!(import("", 0).await.contains("skipped 4"));
 }
 
 #[tokio::test]

@@ -2,8 +2,8 @@
 #
 #   docker build -f deploy/worker.Dockerfile -t counter examples/workers
 #
-# In production, run three containers with a data directory and NATS_RING_CONSISTENCY=quorum, as kubernetes-workers.yaml
-# does. The program is statically linked, so any Linux base image fits.
+# In production, run three containers with a volume at /data, as kubernetes-workers.yaml does. The program is
+# statically linked, so any Linux base image fits.
 
 FROM python:3.15-slim-bookworm
 COPY --from=nats-ring /nats-ring /nats-ring
@@ -14,6 +14,7 @@ COPY --from=nats-ring /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certi
 COPY --from=nats-ring --chown=65532:65532 /data /data
 COPY stateful.py /app/worker.py
 USER 65532:65532
+ENV NATS_RING_DATA_DIR=/data
 ENV NATS_RING_HTTP=0.0.0.0:8080
 ENV NATS_RING_PLATFORM=counters
 ENV NATS_RING_WORKER=http://127.0.0.1:9001

@@ -48,7 +48,7 @@
 //! }
 //!
 //! # async fn example(node: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
-//! let ring = Stateful::new(Visits).operations(["visit"]).start(node).await?;
+//! let ring = Stateful::new(Visits).operations(["visit"]).data_dir("data").start(node).await?;
 //! let reply = ring.call("home", "visit", "").await?;
 //! # Ok(()) }
 //! ```

@@ -36,9 +36,11 @@ def wait_for_ring(ground: Ground, ring: str, nodes: int) -> None:
     wait_for(f"{ring} is at rest", is_at_rest)
 
 
-def production_flags(ground: Ground) -> list[str]:
-    """The settings that the guide asks of a stateful sidecar."""
-    return ["--consistency", "quorum", "--data-dir", tempfile.mkdtemp(dir=ground.folder)]
+def production_flags(ground: Ground, *flags: str) -> list[str]:
+    """The settings of a stateful sidecar in the tables. It syncs only if its other flags say so."""
+    sync = [] if "--sync" in flags else ["--sync=false"]
+
+    return ["--consistency", "quorum", "--data-dir", tempfile.mkdtemp(dir=ground.folder), *sync]
 
 
 def require_quorum(ground: Ground, ring: str) -> None:
@@ -50,7 +52,7 @@ def attach_sidecar(ground: Ground, ring: str, name: str, worker_port: int, *flag
     port = free_port()
     node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
     if "--state" in flags:
-        node += production_flags(ground)
+        node += production_flags(ground, *flags)
 
     ground.start(PROGRAM, "sidecar", *node, "--worker", f"http://127.0.0.1:{worker_port}", "--consume", "BENCH", *flags)
 

@@ -102,7 +102,7 @@ fn pass_on(turn: &mut Turn<i64>, (number, hops): (u64, u64)) -> Result<Bytes, Se
 
 async fn node(nats: &str, ring: &str, name: &str, data_dir: &str) -> Done {
     let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(name)?);
-    Ok(Stateful::new(Counter).data_dir(data_dir).jobs([("echo", 64)]).start(node).await?.wait().await?)
+    Ok(Stateful::new(Counter).data_dir(data_dir).sync(false).jobs([("echo", 64)]).start(node).await?.wait().await?)
 }
 
 async fn connect(nats: &str, ring: &str) -> Done<RingClient> {

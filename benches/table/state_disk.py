@@ -37,7 +37,7 @@ class DiskNode:
 
     def start(self) -> int:
         node = ["--nats", self.ground.nats, "--platform", self.ring, "--node", "w0", "--http", f":{self.port}"]
-        storage = ["--data-dir", str(self.data_dir), "--memory", "16GiB"]
+        storage = ["--data-dir", str(self.data_dir), "--memory", "16GiB", "--sync=false"]
 
         # Without this file, a start would also wait for the lease of the killed process.
         storage += ["--life-file", str(self.data_dir.with_suffix(".life"))]

@@ -74,7 +74,7 @@ def start_sidecars(
     for name, (port, worker_port) in ports.items():
         node = ["--nats", next(servers), "--platform", ring, "--node", name, "--http", f":{port}"]
         if "--state" in flags:
-            node += production_flags(ground)
+            node += production_flags(ground, *flags)
 
         worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", "node", ROOT / "examples/workers" / example]
         supervisor_pid = ground.start(program, "sidecar", *node, *flags, *worker)

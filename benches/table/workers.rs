@@ -160,7 +160,12 @@ impl StateHandler for CountInState {
 
 async fn stateful(nats: &str, ring: &str, node: &str, data_dir: &str) -> Done {
     let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(node)?);
-    let _ring = Stateful::new(CountInState).data_dir(data_dir).consume(StreamOptions::new(STREAM)).start(node).await?;
+    let _ring = Stateful::new(CountInState)
+        .data_dir(data_dir)
+        .sync(false)
+        .consume(StreamOptions::new(STREAM))
+        .start(node)
+        .await?;
     print_counts().await
 }
 

@@ -1,4 +1,4 @@
-//! Counters that survive crashes. `add` with `{"key","by"}` returns `{"count"}`. Start several, and kill any of them:
+//! Counters that survive crashes. `add` with `{"key","by"}` returns `{"count"}`. Start three, and kill any of them:
 //!
 //! ```text
 //! cargo run --example stateful -- nats://localhost:4222 node-1
@@ -36,7 +36,7 @@ async fn main() -> Result<(), BoxError> {
     let name = arguments.next().unwrap_or_else(|| "node-1".to_owned());
 
     let node = NodeBuilder::new(ConnectOptions::new([url]), RingName::new("counters")?, NodeName::new(name)?);
-    let ring = Stateful::new(Counter).operations(["add"]).start(node).await?;
+    let ring = Stateful::new(Counter).operations(["add"]).data_dir("nats-ring-data").start(node).await?;
 
     tokio::select! {
         ended = ring.wait() => return Ok(ended?),

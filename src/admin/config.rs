@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::bucket::RingBucket;
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::level;
 use super::overview::ineffective_pin_warning;
 use super::types::{ConfigChange, ConfigView};
 use crate::coord::{CasError, Key, Record, RingConfig};
@@ -23,10 +24,15 @@ pub(super) enum ConfigUpdate<'a> {
     Pin(PartitionId, &'a NodeName),
     Unpin(PartitionId),
     Forget(&'a NodeName),
+    /// The node is leaving for good.
+    Shrink(&'a NodeName),
     Replicas(Factor),
     Consistency(Consistency),
     OnLoss(OnLoss),
-    DefaultTtl { ttl: Option<Duration>, sliding: bool },
+    DefaultTtl {
+        ttl: Option<Duration>,
+        sliding: bool,
+    },
     ReadFrom(ReadFrom),
 }
 
@@ -45,6 +51,10 @@ impl ConfigUpdate<'_> {
             return Err(AdminError::UnknownNode { node: node.clone(), known });
         }
 
+        if let Self::Replicas(replicas) = *self {
+            level::check_replicas(view, config, replicas)?;
+        }
+
         let partition = match self {
             Self::Pin(partition, _) => Some(*partition),
             Self::Unpin(partition) if !config.pins.contains_key(partition) => Some(*partition),
@@ -58,7 +68,9 @@ impl ConfigUpdate<'_> {
         }
     }
 
-    fn apply(&self, config: &mut RingConfig) {
+    fn apply(&self, view: &BucketView, config: &mut RingConfig) {
+        let has_state = view.meta.as_ref().is_some_and(|meta| meta.exclusive_kind.is_some());
+
         match *self {
             Self::Cordon(node) => _ = config.cordoned.insert(node.clone()),
             Self::Uncordon(node) => _ = config.cordoned.remove(node),
@@ -69,10 +81,14 @@ impl ConfigUpdate<'_> {
             Self::Forget(node) => {
                 config.cordoned.remove(node);
                 config.pins.retain(|_, pinned| pinned != node);
+                level::lower_without(view, config, node);
             }
+            Self::Shrink(node) => level::lower_without(view, config, node),
             // If the default already has this value, leave the field unset, so that no change is reported.
             Self::Replicas(replicas) if config.factor() == replicas => {}
             Self::Replicas(replicas) => config.replicas = Some(replicas),
+            Self::Consistency(consistency) if has_state => config.choose_consistency(consistency),
+            Self::OnLoss(on_loss) if has_state => config.choose_on_loss(on_loss),
             Self::Consistency(consistency) => config.consistency = consistency,
             Self::OnLoss(on_loss) => config.on_loss = on_loss,
             Self::ReadFrom(preference) => config.read_from = preference,
@@ -89,6 +105,10 @@ impl ConfigUpdate<'_> {
 
         if let Self::Pin(partition, node) = *self {
             notes.extend(ineffective_pin_warning(view, partition, node));
+        }
+
+        if let Self::Forget(node) = *self {
+            notes.extend(level::note_without(view, config, node));
         }
 
         if config.paused && matches!(self, Self::Uncordon(_) | Self::Unpin(_)) {
@@ -144,7 +164,7 @@ async fn write_config(
         update.check(&view, &current)?;
 
         let mut updated = current.clone();
-        update.apply(&mut updated);
+        update.apply(&view, &mut updated);
 
         // If the value already matches after a write with no response, assume that this write made the change.
         let mut changed = *maybe_applied;

@@ -8,12 +8,13 @@ use tokio::time::Instant;
 
 use super::bucket::{BucketChanges, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
+use super::config::{ConfigUpdate, update_config};
 use super::error::AdminError;
-use super::failing_logs;
 use super::node_reports::{collect_memory, mark_shutting_down};
 use super::preview::{below_consistency_without, live_node, stranded_by};
 use super::projection::objection_to_stop;
 use super::types::{DrainOptions, DrainStep, DrainSteps};
+use super::{failing_logs, level};
 use crate::coord::{ApprovedDrains, DRAINS_KEY, LeaseState, MemberState};
 use crate::rpc::drain::{CheckedDrainRequest, DrainAnswer, DrainApproval, DrainRejection, DrainRequest};
 use crate::rpc::subject::{self, Intent};
@@ -63,10 +64,17 @@ async fn start_with_retries(
         let (mut view, changes) = bucket.read_and_watch().await?;
         let id = live_node(&view, node)?;
 
+        let lowers_level = options.for_good && assume_lower_level(&mut view, node);
+
         if let Some(approved) = &mut approved {
             mark_shutting_down(bus, bucket, &mut view, node).await;
             approve(approved, &mut view, &id)?;
             check_other_nodes(bucket, bus, &view, &id, options).await?;
+        }
+
+        // This comes first, because the in-sync sets shrink as soon as the node drains.
+        if lowers_level {
+            update_config(bucket, ConfigUpdate::Shrink(node)).await?;
         }
 
         let approved = approved.map(|ApprovedDrains { revision, nodes }| DrainApproval { revision, nodes });
@@ -89,6 +97,19 @@ async fn start_with_retries(
     }
 
     Err(AdminError::Contended { key: DRAINS_KEY.to_owned(), tries: CHECKS_MAX })
+}
+
+/// Gives `view` the level that the ring has once `node` has left for good. Returns whether that is a lower one.
+fn assume_lower_level(view: &mut BucketView, node: &NodeName) -> bool {
+    let Some(Ok(mut config)) = view.config.clone() else { return false };
+
+    let before = config.consistency;
+    level::lower_without(view, &mut config, node);
+
+    let is_lower = config.consistency < before;
+    view.config = Some(Ok(config));
+
+    is_lower
 }
 
 /// Adds `id` to the approved drains, if the ring can spare it as well as those nodes.

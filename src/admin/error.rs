@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::connect::ConnectError;
-use crate::types::{NodeName, PartitionCount, PartitionId, RingName};
+use crate::types::{Factor, NodeName, PartitionCount, PartitionId, RingName};
 
 /// Why an operator's command failed.
 ///
@@ -104,6 +104,18 @@ pub enum AdminError {
         /// Partitions that no other node can take.
         stranded: Vec<PartitionId>,
     },
+    /// A stateful ring would stop serving with this replica count.
+    #[error(
+        "not applied: {replicas} replicas need {needed} nodes for a quorum, but {nodes} run; start more nodes first"
+    )]
+    TooFewNodes {
+        /// The requested count.
+        replicas: Factor,
+        /// A majority of that count.
+        needed: usize,
+        /// Number of running nodes that are not draining.
+        nodes: usize,
+    },
     /// The node did not acknowledge.
     #[error(
         "node '{node}' did not acknowledge the request ({reason}): it may be frozen, have restarted or run an older \
@@ -165,6 +177,7 @@ impl AdminError {
             Self::UnknownPartition { .. } => "unknown_partition",
             Self::NotLive { .. } => "not_live",
             Self::NobodyElse { .. } => "nobody_else",
+            Self::TooFewNodes { .. } => "too_few_nodes",
             Self::NoAnswer { .. } => "no_answer",
             Self::DrainBroken { .. } => "drain_broken",
             Self::DrainSlow { .. } => "drain_slow",

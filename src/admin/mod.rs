@@ -22,6 +22,7 @@ mod events;
 mod failing_logs;
 mod forget;
 mod handle;
+mod level;
 mod node_reports;
 mod overview;
 mod preview;

@@ -87,9 +87,10 @@ fn checked_rows(
     file_source: SettingSource,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<SettingRow>, CliError> {
-    let settings = args.resolve()?;
+    let mut settings = args.resolve()?;
     let is_sidecar = is_sidecar(&settings);
     if is_sidecar {
+        SidecarConfig::add_defaults(&mut settings)?;
         SidecarConfig::new(&settings)?;
     } else {
         serve::reject_sidecar_settings(&settings)?;

@@ -140,6 +140,16 @@ impl ResolvedSettings {
         Ok(value)
     }
 
+    /// Sets a default that depends on other settings.
+    #[cfg(feature = "cli")]
+    pub(crate) fn set_default(&mut self, name: &'static str, value: &str) -> Result<(), ConfigError> {
+        if self.optional(name, |_| Ok(()))?.is_none() {
+            self.values.insert(name.to_owned(), Value::new(Some(&"default".to_owned()), value));
+        }
+
+        Ok(())
+    }
+
     /// Fails if [`Self::text`] fails for any setting.
     pub(crate) fn check_sources(&self) -> Result<(), ConfigError> {
         SETTINGS.iter().try_for_each(|setting| self.text(setting.name).map(drop))

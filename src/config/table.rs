@@ -261,7 +261,11 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .kind(List)
         .described_default("none"),
     Setting::new("sync", State, Sidecar)
-        .help("BOOL", "Reply only when all in-sync replicas have synced their logs; requires --data-dir")
+        .help("BOOL", "Reply only when all in-sync replicas have synced their logs")
+        .kind(Boolean)
+        .described_default("true"),
+    Setting::new("temporary", State, Sidecar)
+        .help("BOOL", "Use no default for --data-dir, so that the state ends with the last node")
         .kind(Boolean)
         .default("false"),
     Setting::new("consume", Worker, Sidecar)

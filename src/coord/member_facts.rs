@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::ServiceFacts;
+use crate::types::{Consistency, OnLoss, ServiceFacts};
 
 /// The major and minor version of the oldest release that can share a ring with this one.
 pub(crate) const OLDEST_PEER_RELEASE: (u64, u64) = (0, 8);
@@ -25,11 +25,31 @@ pub struct MemberFacts {
     pub(crate) first_start: Option<u64>,
     /// Whether an operator had forgotten the node when its process started.
     pub(crate) was_forgotten: bool,
+    /// Whether a stateful node is leaving, or has left, with `drain --for-good`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) leaves_for_good: bool,
+    /// The ring-wide settings with which a stateful node was started. `None` if its release does not announce them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) choices: Option<Choices>,
+    /// Stands for the machine's boot ID, if the node has no zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) machine: Option<String>,
+    /// Whether a stateful node has since tried to start, and could not write to its disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_failed_disk: bool,
     /// The operations of a service whose operations can change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) operations: Vec<String>,
     pub(crate) memory: MemberMemory,
     pub(crate) service: ServiceFacts,
+}
+
+/// The values that the user has given a node for the settings that a stateful ring otherwise sets itself.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Choices {
+    pub(crate) consistency: Option<Consistency>,
+    pub(crate) on_loss: Option<OnLoss>,
 }
 
 /// Whether a member lacks entries that other replicas may have. A takeover prefers a member that does not.

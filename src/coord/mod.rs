@@ -23,7 +23,7 @@ mod stored_facts;
 
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
 pub(crate) use member_facts::MemberFacts;
-pub(crate) use member_facts::{MemberMemory, OLDEST_PEER_RELEASE};
+pub(crate) use member_facts::{Choices, MemberMemory, OLDEST_PEER_RELEASE};
 pub(crate) use meta::Meta;
 pub(crate) use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
 pub(crate) use record_watcher::{read_entry, read_leases, read_records};

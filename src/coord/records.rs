@@ -170,6 +170,16 @@ impl Member {
     pub(crate) fn is_forgotten(&self) -> bool {
         self.state == MemberState::Left && self.return_ms == 0 && !self.replicates
     }
+
+    /// The zone by which its replicas are placed. Without one, the nodes on a machine fail together.
+    pub(crate) fn failure_zone(&self) -> Option<&str> {
+        self.zone.as_deref().or(self.facts.machine.as_deref())
+    }
+
+    /// Whether the node belongs to a stateful ring. It does so even while it is stopped, until an operator removes it.
+    pub(crate) fn remains(&self) -> bool {
+        self.facts.recovers_disks && !self.facts.leaves_for_good && !self.is_forgotten()
+    }
 }
 
 /// A member as recorded in the plan.
@@ -202,7 +212,7 @@ impl PlanMember {
             id: NodeId { node: node.clone(), incarnation: member.incarnation },
             since: member.since,
             draining: member.state == MemberState::Draining,
-            zone: member.zone.clone(),
+            zone: member.failure_zone().map(str::to_owned),
             weight: member.weight,
             excluded: member.excluded.clone(),
             replicates: member.replicates,

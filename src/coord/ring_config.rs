@@ -39,9 +39,23 @@ pub struct RingConfig {
     /// Default read preference at *eventual* consistency.
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_from: ReadFrom,
+    /// Who has set `consistency`, in a stateful ring.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    consistency_set_by: Option<SetBy>,
+    /// Who has set `on_loss`, in a stateful ring.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    on_loss_set_by: Option<SetBy>,
     /// Fields written by other versions.
     #[serde(flatten)]
     other: Map<String, Value>,
+}
+
+/// The origin of a setting. Where it is not recorded, only the user can have replaced the default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum SetBy {
+    User,
+    Ring,
 }
 
 /// Omits a default, so that the encoding matches that of earlier versions.
@@ -62,15 +76,57 @@ impl RingConfig {
         ReplicationSettings { replicas: self.factor(), consistency: self.consistency, on_loss: self.on_loss }
     }
 
+    /// Sets the level of a stateful ring, which then never changes by itself.
+    pub fn choose_consistency(&mut self, level: Consistency) {
+        self.consistency = level;
+        self.consistency_set_by = Some(SetBy::User);
+    }
+
+    /// Sets the loss policy of a stateful ring, which then never changes by itself.
+    pub fn choose_on_loss(&mut self, policy: OnLoss) {
+        self.on_loss = policy;
+        self.on_loss_set_by = Some(SetBy::User);
+    }
+
+    /// Sets the level that suits the size of a stateful ring.
+    pub(crate) fn follow_size(&mut self, level: Consistency) {
+        self.consistency = level;
+        self.consistency_set_by = Some(SetBy::Ring);
+    }
+
+    /// Whether the level of a stateful ring follows its size, because the user has chosen none.
+    pub(crate) fn follows_size(&self) -> bool {
+        match self.consistency {
+            Consistency::Eventual => self.consistency_set_by != Some(SetBy::User),
+            Consistency::Quorum => self.consistency_set_by == Some(SetBy::Ring),
+            Consistency::Strong => false,
+        }
+    }
+
+    /// Whether the level was lowered because nodes left for good.
+    pub(crate) fn was_lowered(&self) -> bool {
+        self.consistency == Consistency::Eventual && self.consistency_set_by == Some(SetBy::Ring)
+    }
+
+    /// Whether a stateful ring accepts losses although the user has not asked for that.
+    pub(crate) fn accepts_loss_by_default(&self) -> bool {
+        self.on_loss == OnLoss::Accept && self.on_loss_set_by.is_none()
+    }
+
+    /// How many replicas are a majority of the configured ones.
+    pub(crate) fn majority(&self) -> usize {
+        Consistency::Quorum.replicas_needed(self.factor().get())
+    }
+
     /// Removes the record's `format` field, which decoding collects as an unknown field.
     pub(super) fn without_format(mut self) -> Self {
         self.other.remove("format");
         self
     }
 
-    /// Returns the configuration without unknown fields.
+    /// Returns the values that this version acts on, as the plan records them.
     #[must_use]
     pub fn known(&self) -> Self {
-        Self { other: Map::new(), ..self.clone() }
+        Self { consistency_set_by: None, on_loss_set_by: None, other: Map::new(), ..self.clone() }
     }
 }

@@ -54,6 +54,8 @@ alert_kinds! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
     #[non_exhaustive]
     pub enum AlertKind {
+        /// Partitions reject requests until a stopped node returns, or an operator acts.
+        PartitionsUnavailable = "partitions-unavailable",
         /// Under half of the nodes are active.
         ClusterUnhealthy = "cluster-unhealthy",
         /// Fewer than three nodes are active and they are in different zones, so neither zone has a quorum if the
@@ -118,7 +120,10 @@ alert_kinds! {
 impl AlertKind {
     /// Whether the alert concerns the whole ring, in which case every node raises it.
     pub(crate) const fn is_about_ring(self) -> bool {
-        matches!(self, Self::ClusterUnhealthy | Self::SplitBrainRisk | Self::UnderReplicated)
+        matches!(
+            self,
+            Self::PartitionsUnavailable | Self::ClusterUnhealthy | Self::SplitBrainRisk | Self::UnderReplicated
+        )
     }
 
     /// How long the condition must hold to raise the alert: longer than during a normal start, failover or rolling
@@ -131,6 +136,7 @@ impl AlertKind {
             Self::LeaseMarginLow | Self::NodeDegraded | Self::NetworkFault | Self::ServerAvoided => 0,
             Self::KeepFailing | Self::UnusedFiles => 1,
             Self::CrashLoop | Self::LeasesDiffer | Self::SettingsDiffer => 0,
+            Self::PartitionsUnavailable => 3,
             Self::JournalFailing => 10,
             Self::SelfProbeFailing => 1,
             Self::HookFailing | Self::ServiceDown => 0,
@@ -151,6 +157,10 @@ impl AlertKind {
 
     const fn hint(self) -> &'static str {
         match self {
+            Self::PartitionsUnavailable => {
+                "start the stopped nodes with their files; 'nats-ring status' names them, and says what to do if they \
+                 will not return"
+            }
             Self::ClusterUnhealthy => "find the evicted nodes with 'nats-ring nodes' and restart them",
             Self::SplitBrainRisk => {
                 "restart any failed node, or add one in a third zone; if two zones are disconnected, neither has a quorum"
@@ -169,7 +179,7 @@ impl AlertKind {
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
             Self::KeepFailing => {
                 "check free space and permissions of --data-dir, and the limit on open files; add space while the nodes \
-                 run, because a node's files lack the writes since its log failed"
+                 run, because the files of a cache, or of a node with --sync=false, lack the writes since its log failed"
             }
             Self::UnusedFiles => {
                 "for a directory DIR of unused files: if a cache lacks entries, run 'nats-ring restore DIR'; if \

@@ -67,7 +67,7 @@ impl DurabilityEvidence<'_> {
         };
 
         match self.nodes_with(Storage::Log) {
-            Some(names) => format!("{summary}; a power failure can lose the last second (no --sync on {names})"),
+            Some(names) => format!("{summary}; a power failure can lose the last second (--sync=false on {names})"),
             None => format!("{summary}; a power failure is no worse than a restart"),
         }
     }
@@ -90,6 +90,11 @@ impl DurabilityEvidence<'_> {
 
         if let Some(names) = self.nodes_with_failing_log() {
             missing.push(format!("repair the data directory of {names}, as the alert keep-failing says"));
+        }
+
+        // The ring adopts the remaining settings by itself after the steps above, unless the user has chosen others.
+        if !missing.is_empty() {
+            return missing;
         }
 
         if self.settings.consistency == Consistency::Eventual {
@@ -163,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_missing_setting_is_named_and_replicas_come_before_a_restart() {
+    fn replicas_are_advised_before_a_restart() {
         let text = describe(|ring, b, _| {
             ring.nodes = [(b, Storage::Memory)].into();
             ring.settings = ReplicationSettings { replicas: Factor::new(1).unwrap(), ..Default::default() };
@@ -172,9 +177,16 @@ mod tests {
         assert_eq!(
             text,
             "state can be lost if one node crashes. For production: keep at least 3 nodes running; run 'nats-ring \
-             replicas 3 --platform shop'; give b --data-dir in a rolling restart; run 'nats-ring consistency quorum \
-             --platform shop'; run 'nats-ring on-loss wait --platform shop'"
+             replicas 3 --platform shop'; give b --data-dir in a rolling restart"
         );
+    }
+
+    #[test]
+    fn unsafe_choices_are_named_once_nothing_else_is_missing() {
+        let text = describe(|ring, _, _| ring.settings = ReplicationSettings::default());
+        let steps = "run 'nats-ring consistency quorum --platform shop'; run 'nats-ring on-loss wait --platform shop'";
+
+        assert!(text.ends_with(steps), "{text}");
     }
 
     #[test]
@@ -182,7 +194,7 @@ mod tests {
         let with = |storage| describe(|ring, b, _| _ = ring.nodes.insert(b, storage));
 
         assert!(with(Storage::Memory).contains("not a restart of all nodes. For production: give b --data-dir"));
-        assert!(with(Storage::Log).ends_with("can lose the last second (no --sync on b)"));
+        assert!(with(Storage::Log).ends_with("can lose the last second (--sync=false on b)"));
         assert!(with(Storage::SyncedLog).ends_with("a power failure is no worse than a restart"));
     }
 

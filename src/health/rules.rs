@@ -89,6 +89,8 @@ pub(crate) struct RingSignals {
     pub(crate) zones: usize,
     /// Number of partitions with too few in-sync replicas.
     pub(crate) under_replicated: usize,
+    /// Why partitions reject requests until more nodes run.
+    pub(crate) unavailability: Option<String>,
     /// Partitions owned by this node that the plan assigns to others.
     pub(crate) moves_due: usize,
     /// Total bytes that this node has sent in full syncs (transfers of a whole partition) to other replicas.
@@ -164,10 +166,13 @@ impl AlertRules {
         let missing = self.missing_nodes.update(&ring.serving, &ring.members);
         let RingSignals { zones, under_replicated, .. } = *ring;
         let detail = |kind| match kind {
+            AlertKind::PartitionsUnavailable => ring.unavailability.clone(),
             AlertKind::ClusterUnhealthy => {
                 (active < missing).then(|| format!("{active} of {} nodes are active", active + missing))
             }
             AlertKind::SplitBrainRisk => (zones > 1 && active < 3).then(|| format!("{active} nodes in {zones} zones")),
+            // Its advice is about full syncs, which cannot help then.
+            AlertKind::UnderReplicated if ring.unavailability.is_some() => None,
             AlertKind::UnderReplicated => {
                 (under_replicated > 0).then(|| format!("{under_replicated} partitions have too few in-sync replicas"))
             }

@@ -56,8 +56,9 @@ pub(crate) struct StateSettings {
     pub(crate) job_grace: Duration,
     pub(crate) publish: Vec<String>,
     pub(crate) data_dir: Option<PathBuf>,
-    pub(crate) sync: bool,
-    /// Whether the ring is for development, and needs no warning about a missing data directory.
+    /// `None` means whenever there is a log.
+    pub(crate) sync: Option<bool>,
+    /// Whether the node may run without a data directory.
     pub(crate) is_temporary: bool,
     /// For each of timers, sends and job results.
     pub(crate) background_concurrency: usize,
@@ -78,7 +79,7 @@ impl Default for StateSettings {
             job_grace: DEFAULT_JOB_GRACE,
             publish: Vec::new(),
             data_dir: None,
-            sync: false,
+            sync: None,
             is_temporary: false,
             background_concurrency: DEFAULT_BACKGROUND_CONCURRENCY,
             shared_concurrency: usize::MAX,
@@ -102,8 +103,10 @@ pub(super) struct NodeFacts {
 /// Configures and starts a node whose state the ring keeps. See the [module's example](crate::state).
 ///
 /// Only stateful nodes can join the ring. Its [replication settings](crate::NodeBuilder::initial_settings) apply, but
-/// every reply waits for all in-sync replicas: the consistency level only sets their minimum number. Choose `quorum` in
-/// production, because at `eventual` a node whose peers have all failed continues alone.
+/// every reply waits for all in-sync replicas: the consistency level only sets their minimum number. Unless you choose a
+/// level, one node works alone, and a ring that has grown to several nodes with data directories requires `quorum`.
+///
+/// A node needs a [data directory](Self::data_dir), unless its state is [temporary](Self::temporary).
 #[must_use]
 pub struct Stateful<H> {
     handler: TypedHandler<H>,
@@ -195,18 +198,23 @@ impl<H: StateHandler> Stateful<H> {
         self
     }
 
-    /// Keeps a write-ahead log and snapshots in this directory, so that the state survives a restart of all nodes. A
-    /// new ring then waits for lost partitions instead of starting them empty. None by default, and the node then logs a
-    /// warning when it starts.
+    /// Keeps a write-ahead log and snapshots in this directory, so that the state survives a restart of all nodes. The
+    /// ring then waits for lost partitions instead of starting them empty.
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.settings.data_dir = Some(directory.into());
         self
     }
 
-    /// Whether replies wait until all in-sync replicas have synced their logs. Without this, the default, a power
-    /// failure of all of them can lose the last second of acknowledged calls. It needs a data directory.
+    /// Lets the node start without a data directory. Its state is then only in memory, and ends with the last node.
+    pub fn temporary(mut self) -> Self {
+        self.settings.is_temporary = true;
+        self
+    }
+
+    /// Whether replies wait until all in-sync replicas have synced their logs, as they do by default. Without this, a
+    /// power failure of all of them can lose the last second of acknowledged calls. It needs a data directory.
     pub fn sync(mut self, sync: bool) -> Self {
-        self.settings.sync = sync;
+        self.settings.sync = Some(sync);
         self
     }
 
@@ -228,7 +236,8 @@ impl<H: StateHandler> Stateful<H> {
     /// [`once`](crate::RoutedCall::once) so that a call survives a failover.
     ///
     /// # Errors
-    /// [`StartError`] if a setting is invalid, the ring is not a stateful one, or the node cannot start.
+    /// [`StartError`] if a setting is invalid or the data directory is missing, if the ring is not a stateful one, or if
+    /// the node cannot start.
     pub async fn start(self, node: NodeBuilder) -> Result<Ring, StartError> {
         let (ring, _) = self.settings.start(Arc::new(self.handler), node).await?;
         Ok(ring)
@@ -363,6 +372,13 @@ impl StateSettings {
 
     async fn assemble(&self, handler: Arc<dyn RawHandler>, node: NodeBuilder) -> Result<AssembledNode, StartError> {
         let mut node = node.with_write_ahead_log(self.data_dir.clone(), SNAPSHOT_INTERVAL).with_default_queries();
+
+        if !node.has_data_dir() && !self.is_temporary {
+            let limit =
+                "a directory from Stateful::data_dir, or Stateful::temporary for state that ends with the nodes";
+            return Err(StartError::Setting { setting: "data directory", value: "none".to_owned(), limit });
+        }
+
         let nats = node.connect().await?;
 
         let facts = NodeFacts {
@@ -377,13 +393,6 @@ impl StateSettings {
 
         let service = self.build_service(handler, facts)?;
         let publisher = JetStreamSink::new(StreamClient::new(nats.data()), self.publish.clone());
-
-        if !node.has_data_dir() && !self.is_temporary {
-            tracing::warn!(
-                "this node keeps state only in memory, so stopping all nodes loses it: for production, give every node \
-                 a data directory (--data-dir)"
-            );
-        }
 
         Ok(AssembledNode { node, service, publisher })
     }
@@ -400,13 +409,14 @@ impl StateSettings {
         let account = MemoryAccount::new(self.memory_bytes, quota_bytes);
 
         let job_grace = if handler.may_have_jobs() { self.job_grace } else { Duration::ZERO };
+        let syncs = self.sync.unwrap_or(node.has_data_dir);
 
         let executor = TurnExecutor {
             recent_turns: RecentTurns::new(Arc::clone(&node.clock)),
             store: Arc::new(StateStore::new(node.partitions, node.clock, account, change_max_bytes)),
             handler,
             publish_rules: PublishRules { ring: node.ring, patterns: self.publish.clone() },
-            commit_rule: if self.sync { CommitRule::Synced } else { CommitRule::Replicated },
+            commit_rule: if syncs { CommitRule::Synced } else { CommitRule::Replicated },
             dedup_window: self.dedup_window,
             rng: node.rng,
             counters: Counters::default(),
@@ -463,7 +473,7 @@ impl StateSettings {
             return invalid("messages per turn", messages.to_string(), "1 to 1000");
         }
 
-        if self.sync && !has_data_dir {
+        if self.sync == Some(true) && !has_data_dir {
             return invalid("sync", "without a data directory".to_owned(), "a directory for the log that it syncs");
         }
 

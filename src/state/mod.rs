@@ -28,7 +28,7 @@
 //! # async fn example() -> Result<(), nats_ring::BoxError> {
 //! let nats = ConnectOptions::new(["nats://localhost:4222"]);
 //! let node = NodeBuilder::new(nats, RingName::new("counters")?, NodeName::new("node-1")?);
-//! let ring = Stateful::new(Counter).start(node).await?;
+//! let ring = Stateful::new(Counter).data_dir("data").start(node).await?;
 //!
 //! // `once` retries the call until it has an outcome, and it takes effect at most once.
 //! let count: i64 = ring.call("visits", "add", "2").once().await?.json()?;

@@ -18,6 +18,11 @@ pub struct ServiceFacts {
 }
 
 impl ServiceFacts {
+    /// Whether the service acknowledges nothing that the logs of the in-sync replicas lack.
+    pub(crate) fn syncs(&self) -> bool {
+        self.state.is_some_and(|state| state.syncs)
+    }
+
     /// Whether the member is a sidecar without state. It can share a ring with a program's own service.
     pub(crate) fn is_plain_sidecar(&self) -> bool {
         self.settings_hash.is_some() && self.state.is_none()

@@ -80,9 +80,9 @@ fn sidecar(nats: &str, data_dir: &Path, worker: &str, sync: bool) -> Command {
     let mut command = failing_disks::command(&selected_program(), data_dir);
     command.args(["sidecar", "--state", "--nats", nats, "--platform", stateful::RING, "--worker", worker]);
     command.args(["--http", "127.0.0.1:0", "--partitions", &stateful::PARTITIONS.to_string()]);
-    command.args(["--consistency", "quorum", "--memory", "128MiB", "--snapshot-interval", "10s"]);
+    command.args(["--memory", "128MiB", "--snapshot-interval", "10s"]);
     command.args(["--return-delay", "6s", "--dedup-window", "1h"]);
-    command.arg("--data-dir").arg(data_dir).args(sync.then_some("--sync"));
+    command.arg("--data-dir").arg(data_dir).args((!sync).then_some("--sync=false"));
 
     command.args(["--consume", stateful::streams::INPUT, "--message-key", "token:2"]);
     command.args(["--publish", &format!("{}.*", stateful::streams::OUTPUT)]);

@@ -38,7 +38,7 @@ async fn start(cluster: &Cluster, name: &str, service: Stateful<Toucher>) -> Rin
 
 async fn assert_cache_is_rejected(program: &Path, message: &str) {
     let cluster = Cluster::start();
-    let ring = start(&cluster, "a", Stateful::new(Toucher)).await;
+    let ring = start(&cluster, "a", Stateful::new(Toucher).temporary()).await;
 
     let cache = NodeProcess::spawn_command("cache", cluster.node_command(program, "cache"));
     assert_eq!(cache.wait_exit(LIMIT).await, Some(RING_DISAGREES), "{}", cache.log());
@@ -61,25 +61,29 @@ mod upgrade {
 }
 
 #[tokio::test]
-async fn synced_calls_are_not_executed_while_a_member_has_no_log() {
+async fn a_node_needs_a_data_directory_unless_it_is_temporary() {
+    let nats = ConnectOptions::new(["nats://127.0.0.1:9"]);
+    let node = NodeBuilder::new(nats, "ring".parse().unwrap(), "a".parse().unwrap());
+    let Err(error) = Stateful::new(Toucher).start(node).await else { panic!("the node has started") };
+
+    assert!(error.to_string().contains("Stateful::data_dir, or Stateful::temporary"), "{error}");
+}
+
+#[tokio::test]
+async fn synced_calls_do_not_wait_for_a_member_without_a_log() {
     let cluster = Cluster::start();
     let folder = tempfile::tempdir().unwrap();
-    let a = start(&cluster, "a", Stateful::new(Toucher).data_dir(folder.path()).sync(true)).await;
-    a.call("key", "touch", "").timeout(LIMIT).await.unwrap();
+    let a = start(&cluster, "a", Stateful::new(Toucher).data_dir(folder.path())).await;
+    let _b = start(&cluster, "b", Stateful::new(Toucher).temporary()).await;
 
-    let b = start(&cluster, "b", Stateful::new(Toucher)).await;
-    eventually(LIMIT, "a call is rejected", || async {
-        // Some of the keys are in partitions that stay on the first node.
-        let touch = async |key: u8| a.call([b'a' + key], "touch", "").timeout(Duration::from_secs(1)).await;
-        let outcomes = futures::future::join_all((0..16).map(touch)).await;
-        let mut errors = outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.to_string()));
-
-        let expected = "not executed: b cannot save writes to disk: it has no write-ahead log";
-        errors.find(|error| error.contains(expected)).ok_or_else(|| format!("{outcomes:?}"))
+    eventually(LIMIT, "both nodes have every replica", || async {
+        let partitions = a.status().partitions;
+        partitions.iter().all(|partition| partition.replicas.len() == 2).then_some(()).ok_or("not yet")
     })
     .await;
 
-    b.drain();
-    tokio::time::timeout(LIMIT, b.wait()).await.unwrap().unwrap();
-    a.call("key", "touch", "").timeout(LIMIT).await.unwrap();
+    // Some of the keys are in partitions that stay on the first node.
+    for key in b'a'..=b'p' {
+        a.call([key], "touch", "").timeout(LIMIT).await.unwrap();
+    }
 }

@@ -74,7 +74,7 @@ fn node(cluster: &Cluster) -> NodeBuilder {
 
 /// Runs a node without a data directory until it has handled the backlog.
 async fn consume(cluster: &Cluster, service: Stateful<impl StateHandler>) -> Calls {
-    let ring = service.consume(StreamOptions::new("ORDERS")).start(node(cluster)).await.unwrap();
+    let ring = service.temporary().consume(StreamOptions::new("ORDERS")).start(node(cluster)).await.unwrap();
 
     let calls = eventually(LIMIT, "the backlog is handled", || async {
         let reply = ring.call("orders.a", "read", "").await.map_err(|error| error.to_string())?;
@@ -107,7 +107,8 @@ async fn a_number_outside_1_to_1000_is_rejected_at_the_start() {
     let cluster = Cluster::start();
 
     for messages in [0, 1001] {
-        let Err(error) = Stateful::new(AllAtOnce).messages_per_turn(messages).start(node(&cluster)).await else {
+        let Err(error) = Stateful::new(AllAtOnce).temporary().messages_per_turn(messages).start(node(&cluster)).await
+        else {
             panic!("{messages} is accepted");
         };
 

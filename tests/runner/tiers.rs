@@ -102,6 +102,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::message_lists::only_the_message_",
     "processes::workers::stateful::capacity::scaling::",
     "processes::workers::stateful::contract::a_stream_that_could_",
+    "processes::workers::stateful::defaults::",
     "processes::workers::stateful::job_interruptions::",
     "processes::workers::stateful::jobs::a_job_that_keeps_",
     "processes::workers::stateful::jobs::a_running_job_does_not_",

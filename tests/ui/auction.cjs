@@ -16,7 +16,7 @@ async function startSidecar(site, name) {
   site.spawn("node", WORKER, { PORT: port });
 
   const worker = ["--worker", `http://127.0.0.1:${port}`];
-  const node = await site.node(name, "sidecar", "--state", ...FLAGS, "--http-token", TOKEN, ...worker);
+  const node = await site.node(name, "sidecar", "--state", "--temporary", ...FLAGS, "--http-token", TOKEN, ...worker);
   const get = (path) => fetch(node.url + path, { headers: { Authorization: `Bearer ${TOKEN}` } });
 
   return { ...node, get, json: async (path) => (await get(path)).json() };

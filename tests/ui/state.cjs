@@ -9,7 +9,7 @@ test("a stateful ring lists, follows and deletes state, and shows a failed worke
   for (const name of ["w1", "w2"]) {
     const port = await freePort();
     workers.push(site.spawn("python3", ["examples/workers/stateful.py"], { PORT: port }));
-    nodes.push(await site.node(name, "sidecar", "--state", "--worker", `http://127.0.0.1:${port}`));
+    nodes.push(await site.node(name, "sidecar", "--state", "--temporary", "--worker", `http://127.0.0.1:${port}`));
   }
 
   const odd = '.. <img src=x onerror=alert(1)>,"pending_messages":0,"state":';
@@ -64,7 +64,8 @@ test("a stuck key is listed as failing, and shows its cause and its last turns",
   const site = await Site.start(t);
   const port = await freePort();
   site.spawn("python3", ["tests/processes/workers/stateful/scripted.py"], { PORT: port, CONTROL: site.folder });
-  const node = await site.node("w1", "sidecar", "--state", "--publish", "seen.*", "--worker", `http://127.0.0.1:${port}`);
+  const worker = ["--worker", `http://127.0.0.1:${port}`];
+  const node = await site.node("w1", "sidecar", "--state", "--temporary", "--publish", "seen.*", ...worker);
 
   const publish = [{ subject: "seen.<b>x</b>" }, { subject: "seen.y" }];
   await node.json("/v1/call/add", { key: "healthy", by: 1 });

@@ -118,7 +118,7 @@ impl From<AdminError> for CliError {
                 Code::NotFound
             }
             AdminError::AlreadyMember { .. } => Code::Usage,
-            AdminError::NobodyElse { .. } => Code::NotSafe,
+            AdminError::NobodyElse { .. } | AdminError::TooFewNodes { .. } => Code::NotSafe,
             AdminError::DrainBroken { .. } | AdminError::DrainSlow { .. } => Code::DrainIncomplete,
             AdminError::Plan(_) => Code::Internal,
         };
@@ -154,6 +154,7 @@ impl From<NodeError> for CliError {
             NodeError::Meta(MetaError::Disagrees { .. } | MetaError::OldMember { .. } | MetaError::Unreadable(_)) => {
                 Code::RingDisagrees
             }
+            NodeError::Meta(MetaError::FilesOfOtherNode { .. }) => Code::RingDisagrees,
             NodeError::Meta(MetaError::Store(_) | MetaError::Refused(_)) => Code::Nats,
             NodeError::NameLive { .. } => Code::NameLive,
             NodeError::DrainIncomplete => Code::DrainIncomplete,

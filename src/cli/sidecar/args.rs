@@ -28,9 +28,6 @@ pub(in crate::cli) struct SidecarArgs {
     pub(super) command: Vec<OsString>,
     #[command(flatten)]
     pub(super) node: ServeArgs,
-    /// For `dev`: do not warn if there is no --data-dir
-    #[arg(long, hide = true)]
-    pub(super) temporary: bool,
 }
 
 fn adapt_node_flag(flag: Arg) -> Arg {
@@ -41,9 +38,10 @@ fn adapt_node_flag(flag: Arg) -> Arg {
             flag.help("Key hash, fixed at ring creation: xxh3 or nats [default: xxh3, or nats for a prepared stream]")
         }
         "memory" => flag.help("Memory limit for state and its replicas [default: 1GiB, or less to fit a container]").help_heading(STATE),
-        "data-dir" => flag.help("Keep a write-ahead log and snapshots here (unencrypted), so that state survives a restart of all nodes").help_heading(STATE),
+        "data-dir" => flag.help("Keep a write-ahead log and snapshots here (unencrypted), so that state survives a restart of all nodes [default: nats-ring-data]").help_heading(STATE),
         "snapshot-interval" => flag.help("Longest time from a change to a snapshot, 10s to 1h [default: a day]").help_heading(STATE),
-        "on-loss" => flag.help("Policy of a new ring when a partition loses all replicas: accept (restart it empty) or wait [default: accept, or wait with --data-dir]").help_heading(STATE),
+        "on-loss" => flag.help("Policy of a new ring when a partition loses all replicas: accept (restart it empty) or wait [default: wait, or accept with --temporary]").help_heading(STATE),
+        "consistency" => flag.help("Level of a new ring: eventual, quorum or strong [default: quorum once the ring has enough nodes]").help_heading(STATE),
         name => match find_setting(name).map(|setting| setting.scope) {
             Some(SettingScope::CacheNode) => flag.hide(true),
             Some(SettingScope::ReplicatingNode) => flag.help_heading(STATE),

@@ -21,12 +21,12 @@ pub(super) fn run(
     args: SidecarArgs,
     variable_warnings: impl FnOnce() -> Vec<String>,
 ) -> Result<ExitCode, CliError> {
-    let settings = args.node.resolve()?;
+    let mut settings = args.node.resolve()?;
+    SidecarConfig::add_defaults(&mut settings)?;
+
     let mut sidecar = SidecarConfig::new(&settings)?;
 
-    if let Some(mut state) = sidecar.state.take() {
-        state.is_temporary = args.temporary;
-
+    if let Some(state) = sidecar.state.take() {
         let container = if args.command.is_empty() { ContainerUse::Node } else { ContainerUse::NodeAndWorker };
 
         let start = async |config: &_, address| {

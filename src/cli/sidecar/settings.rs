@@ -13,6 +13,8 @@ use crate::rpc::WRITE_TIMEOUT;
 use crate::sidecar::{CallLimits, Passthrough, WorkerUrl};
 use crate::state::{DEDUP_WINDOWS, JOB_GRACE_MAX, StateSettings};
 
+/// Nodes can share it, because the names of the ring and the node are in those of the files.
+const DEFAULT_DATA_DIR: &str = "nats-ring-data";
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each call takes a connection, and so a local port.
 const CALLS_MAX: usize = 10_000;
@@ -43,6 +45,15 @@ pub(in crate::cli) struct SidecarConfig {
 }
 
 impl SidecarConfig {
+    /// Gives a stateful sidecar its data directory, unless it has one or is temporary.
+    pub(in crate::cli) fn add_defaults(settings: &mut ResolvedSettings) -> Result<(), CliError> {
+        if settings.value("state", parse::boolean)? && !settings.value("temporary", parse::boolean)? {
+            settings.set_default("data-dir", DEFAULT_DATA_DIR)?;
+        }
+
+        Ok(())
+    }
+
     pub(in crate::cli) fn new(settings: &ResolvedSettings) -> Result<Self, CliError> {
         let Some(worker) = settings.optional("worker", |text| text.parse().map_err(str::to_owned))? else {
             return Err(CliError::new(Code::Usage, "a sidecar needs the address of its worker: add --worker URL"));
@@ -87,8 +98,10 @@ impl SidecarConfig {
         } else if let (Some(_), Some(setting)) = (&self.state, given(|setting| PLAIN_SETTINGS.contains(&setting.name)))
         {
             format!("--{} cannot be used with --state: remove it", setting.name)
-        } else if self.state.as_ref().is_some_and(|state| state.sync) && settings.origin("data-dir").is_none() {
-            "--sync requires --data-dir".to_owned()
+        } else if self.state.as_ref().is_some_and(|state| state.sync == Some(true) && state.is_temporary)
+            && settings.origin("data-dir").is_none()
+        {
+            "--sync cannot be used with --temporary, which has no log to sync".to_owned()
         } else if !settings.stores.is_empty() {
             "[store] applies only to cache nodes: remove it from the settings file".to_owned()
         } else if let (None, Some(setting)) = (&self.consume, given(|setting| setting.group == SettingGroup::Stream)) {
@@ -128,11 +141,12 @@ fn stream_setting<T: FromStr<Err = ConsumerError>>(text: &str) -> Result<T, Stri
 
 fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<StateSettings, CliError> {
     Ok(StateSettings {
+        is_temporary: settings.value("temporary", parse::boolean)?,
         quota_bytes: settings.optional("state-quota", parse::state_quota)?,
         dedup_window: settings.value("dedup-window", dedup_window)?,
         job_grace: settings.value("job-grace", job_grace)?,
         publish: settings.optional("publish", subject_patterns)?.unwrap_or_default(),
-        sync: settings.value("sync", parse::boolean)?,
+        sync: settings.optional("sync", parse::boolean)?,
         // A backlog of timers and sends must leave the worker free for calls.
         background_concurrency: (calls.max_calls / 2).max(1),
         shared_concurrency: calls.max_calls * 3 / 4,

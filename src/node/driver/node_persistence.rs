@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use uuid::Uuid;
 
 use crate::coord::{Key, Lease, LeaseState, Meta, ReadMetaError, Record, WatchScope, read_leases, read_records};
 use crate::node::base::{NodeParts, RingShape};
-use crate::node::membership::{AgreedMeta, IncarnationView};
+use crate::node::membership::{AgreedMeta, IncarnationView, failed_disk};
 use crate::node::persistence::data_dir::{self, Loaded};
 use crate::node::persistence::{
     DataDir, DataDirOptions, LoadedFiles, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingAtStart,
@@ -40,6 +41,7 @@ const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOCK_WAIT_WHILE_LIVE: Duration = Duration::from_secs(5);
 /// How long to wait for the lock otherwise. A process saves its replicas after it has given up its lease.
 const LOCK_WAIT: Duration = Duration::from_secs(60);
+const DISK_HANGS_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a node cannot use its data directory.
 pub(super) enum DataDirError {
@@ -186,6 +188,21 @@ impl NodePersistence {
         self.wal.clone().zip(self.checkpoint_interval)
     }
 
+    /// Waits until the disk syncs. If that hangs, a stateful ring is told not to wait for this node.
+    pub(super) async fn wait_for_disk(&self) {
+        let Some(dir) = self.dir.clone().filter(|_| !self.parts.process.is_simulated()) else { return };
+
+        // Loading reports any error.
+        let mut synced = pin!(self.blocking(move |_| dir.sync_lock_file()));
+
+        if tokio::time::timeout(DISK_HANGS_AFTER, &mut synced).await.is_err() {
+            tracing::error!("the disk of the data directory does not complete a sync; the node starts when it does");
+            failed_disk::announce(&self.parts).await;
+
+            let _ = synced.await;
+        }
+    }
+
     /// Loads the replicas saved by the previous process. `previous_membership` and `backup` are from its ring file.
     pub(super) async fn load(
         &mut self,
@@ -203,7 +220,12 @@ impl NodePersistence {
         let start = was.map(|was| was.start);
         let options = DataDirOptions {
             wal_enabled: self.checkpoint_interval.is_some(),
-            previous: PreviousIncarnation { lease, start, voided, survives_empty_run: ring.compares_files() },
+            previous: PreviousIncarnation {
+                lease,
+                start,
+                voided,
+                survives_empty_run: ring.keeps_files_of_earlier_runs(),
+            },
             backup: backup.clone(),
             other_leases,
             may_have_skipped_wait: ring.may_have_ended_wait(&self.parts.node, backup),

@@ -11,17 +11,21 @@ use uuid::Uuid;
 
 use super::node_persistence::{DataDirError, FinalState, NodePersistence};
 use super::session::{NodeCommand, Session};
+use crate::coord::Choices;
 use crate::coord::{MemberFacts, end_lease};
+use crate::node::base::InitialRingSettings;
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Withdrawal, WithdrawalRequest, catch_panic_sync};
 use crate::node::events::EventSender;
 use crate::node::handoff::Hooks;
 use crate::node::ingress::LocalQueries;
+use crate::node::membership::failed_disk;
 use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta};
 use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas, RingFile};
 use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::{NetworkStatus, Router};
 use crate::service::Gate;
 use crate::types::{Backoff, Incarnation, NodeId, Time};
+use crate::types::{BootClock, HostClocks};
 
 /// Backoff range for retrying an unusable store.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -78,6 +82,14 @@ impl From<DataDirError> for NodeError {
             DataDirError::Io(error) => Self::GaveUp(format!("cannot use the data directory: {error}")),
         }
     }
+}
+
+/// A short name that all processes on this machine share until it reboots. `None` without a boot ID.
+fn machine_name() -> Option<String> {
+    let boot_id = BootClock.boot_id();
+    let (first_group, _) = boot_id.split_once('-')?;
+
+    Some(format!("machine-{first_group}"))
 }
 
 /// The state of a node's main task.
@@ -268,7 +280,13 @@ impl NodeRunner {
         let (previous_membership, backup) =
             ring_file.map(|ring_file| (ring_file.previous_membership, ring_file.backup)).unwrap_or_default();
         let was_forgotten = leases.ring.is_forgotten(&self.parts.node);
+        self.persistence.wait_for_disk().await;
+
         let loaded = self.persistence.load(agreed, leases, previous_membership.as_ref(), &backup).await;
+        if loaded.is_err() {
+            failed_disk::announce(&self.parts).await;
+        }
+
         let loaded = loaded.map_err(DataDirError::Io)?;
         let incarnation_id = loaded.incarnation();
 
@@ -382,7 +400,14 @@ impl NodeRunner {
         facts.has_write_ahead_log = self.persistence.wal().is_some();
         facts.takes_refills = has_memory_limit && hooks.memory.is_some();
 
+        if self.parts.zone.is_none() && service.replicates() && !self.parts.process.is_simulated() {
+            facts.machine = machine_name();
+        }
+
         if hooks.exclusive_kind.is_some() {
+            let InitialRingSettings { consistency, on_loss, .. } = self.parts.created_with;
+
+            facts.choices = Some(Choices { consistency, on_loss });
             facts.recovers_disks = true;
             facts.first_start = carried.first_start;
             facts.was_forgotten = carried.was_forgotten;

@@ -300,6 +300,7 @@ impl SessionLoop {
                 () = self.session.leave.requested.cancelled(), if !self.drain_requested => {
                     self.drain_requested = true;
                     if self.session.leave.is_permanent() {
+                        self.announce_facts();
                         batch.push(Input::DrainForGood);
                     } else {
                         self.stop_dropping_replicas();
@@ -428,7 +429,9 @@ impl SessionLoop {
 
     fn announce_facts(&self) {
         let operations = self.operations.operations().iter().map(|operation| (*operation).to_owned()).collect();
-        let facts = MemberFacts { operations, memory: self.memory.announced(), ..self.session.facts.clone() };
+        let memory = self.memory.announced();
+        let leaves_for_good = self.session.facts.recovers_disks && self.session.leave.is_permanent();
+        let facts = MemberFacts { operations, memory, leaves_for_good, ..self.session.facts.clone() };
 
         self.machine.defer(Input::Facts(facts));
     }

@@ -13,6 +13,7 @@ use super::journal::{JournalObserver, write_journal};
 use super::network::NodeNetwork;
 use super::queries::ALERTS_QUERY;
 use super::ring::{NodeJournal, Ring, WeakRing};
+use super::roll_call;
 use super::self_probe::SelfProbe;
 use crate::connect::{ConnectError, ConnectOptions, Connections, Nats};
 use crate::coord::StoreError;
@@ -337,6 +338,10 @@ impl NodeBuilder {
 
         ring.spawn_background("network", network.run(ring.inner.view.clone(), ring.inner.router.table().clone()));
 
+        if parts.service.builtin_hooks().exclusive_kind.is_some() {
+            roll_call::start(&ring);
+        }
+
         let self_probe =
             Arc::clone(ring.inner.self_probe.get_or_init(|| SelfProbe::new(nats.clone(), parts.ring.clone())));
         ring.spawn_background("self-probe", self_probe.run(ring.inner.view.clone(), ring.bus()));
@@ -499,13 +504,21 @@ async fn reannounce(ring: WeakRing) {
     }
 }
 
-/// Retries `start` until `deadline` while the bucket is unreadable, as it is for some seconds during a leader election.
+/// Retries `start` until `deadline` while the bucket is unreadable, as it is for some seconds during a leader election,
+/// or while another node is to create the ring.
 async fn retry_until<T, F>(deadline: Instant, start: impl Fn() -> F) -> Result<T, NodeError>
 where
     F: Future<Output = Result<T, NodeError>>,
 {
+    let mut has_explained = false;
+
     loop {
         match start().await {
+            Err(error @ NodeError::Meta(MetaError::FilesOfOtherNode { .. })) if !has_passed(deadline) => {
+                if !std::mem::replace(&mut has_explained, true) {
+                    tracing::warn!("waiting for another node to start the ring: {error}");
+                }
+            }
             Err(NodeError::Meta(MetaError::Store(reason))) if !has_passed(deadline) => {
                 tracing::info!(reason, "waiting for the ring's bucket");
             }

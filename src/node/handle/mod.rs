@@ -10,6 +10,7 @@ mod network;
 mod queries;
 mod report;
 mod ring;
+mod roll_call;
 mod self_probe;
 mod share;
 

@@ -371,6 +371,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
     let settings = machine.as_deref().map(Machine::replication_settings).unwrap_or_default();
     let under_replicated = machine.as_deref().map_or(0, Machine::under_replicated);
     let moves_due = machine.as_deref().map_or(0, Machine::pending_handoffs);
+    let unavailability = machine.as_deref().and_then(Machine::describe_unavailability);
     drop(machine);
 
     let active = members.iter().filter(|member| matches!(member.state, "active" | "draining"));
@@ -385,6 +386,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
         members: member_names(&members, settings.replicas.get(), is_own_name_reused),
         zones: active.filter_map(|member| member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,
+        unavailability,
         moves_due,
         full_sync_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.full_sync_bytes()),
         lease_margin: (!matches!(phase(participation, lease_margin), Phase::Joining | Phase::Left))

@@ -4,6 +4,7 @@
 //! the node may act without another heartbeat. Start at `Ring::status`.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::network::NodeNetwork;
@@ -151,11 +152,15 @@ impl Ring {
         let replicas = view.replicas?;
         let machine = machine.lock();
 
-        if replicas.facts().check_initial_sync(&machine) {
+        if replicas.facts().check_initial_sync(&machine) && !self.inner.is_calling_roll.load(Ordering::Relaxed) {
             return None;
         }
 
         let awaited = machine.awaited_partitions().map_or(0, Iterator::count);
+        if awaited == 0 {
+            return Some("waiting for every other member to respond, or to lose its lease".to_owned());
+        }
+
         Some(format!("syncing replicas: {awaited} of {} partitions remain", self.inner.shape.partitions.get()))
     }
 

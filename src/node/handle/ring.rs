@@ -4,6 +4,7 @@
 //! `Ring::start_with_checkpoints`. `report` and `monitor` add the methods for status and health.
 
 use std::any::Any;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -105,6 +106,8 @@ pub(super) struct RingInner {
     /// `None` for an in-memory node.
     pub(super) network: Option<NodeNetwork>,
     pub(super) persistence_alert: PersistenceAlert,
+    /// Whether the node is not ready yet because of its `roll_call`.
+    pub(super) is_calling_roll: AtomicBool,
     /// Cancelled once a drain has been announced.
     pub(super) shutting_down: CancellationToken,
     queries: Arc<QueryContext>,
@@ -228,6 +231,7 @@ impl Ring {
             journal: OnceLock::new(),
             self_probe: OnceLock::new(),
             network,
+            is_calling_roll: AtomicBool::new(false),
             shutting_down: CancellationToken::new(),
             persistence_alert,
             queries,

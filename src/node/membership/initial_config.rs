@@ -1,7 +1,7 @@
 //! Initialises the ring-wide settings that operators can change at run time.
 //!
 //! Only the node that creates the ring writes them to the bucket's `config` record. Other nodes log a warning if their
-//! own settings differ. Any node logs one if a default of the ring puts its files or its state at risk.
+//! own settings differ, or if a cache's default puts their files at risk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +12,27 @@ use super::view::IncarnationView;
 use crate::coord::{CasError, Key, Record, Revision, RingConfig};
 use crate::node::base::{InitialRingSettings, NodeParts};
 use crate::ring::Machine;
-use crate::types::{Consistency, OnLoss, ReplicationSettings};
+use crate::types::{OnLoss, ReplicationSettings};
 
-fn config_from(node_settings: InitialRingSettings) -> RingConfig {
+fn config_from(parts: &NodeParts) -> RingConfig {
+    let InitialRingSettings { replicas, consistency, on_loss } = parts.created_with;
+
     let mut config = RingConfig::default();
-    config.replicas = node_settings.replicas;
-    config.consistency = node_settings.consistency.unwrap_or_default();
-    config.on_loss = node_settings.on_loss.unwrap_or_default();
+    config.replicas = replicas;
+    config.consistency = consistency.unwrap_or_default();
+    config.on_loss = on_loss.unwrap_or_default();
+
+    if has_state(parts) {
+        consistency.into_iter().for_each(|level| config.choose_consistency(level));
+        on_loss.into_iter().for_each(|policy| config.choose_on_loss(policy));
+    }
 
     config
+}
+
+/// Only stateful workers have a ring to themselves.
+fn has_state(parts: &NodeParts) -> bool {
+    parts.service.builtin_hooks().exclusive_kind.is_some()
 }
 
 /// Writes the initial `config`: `restored` after metadata loss, and otherwise this node's settings, if it has any. Must
@@ -33,7 +45,7 @@ pub(super) async fn write(parts: &NodeParts, restored: Option<RingConfig>, timeo
     let config = match restored {
         Some(restored) => restored,
         None if parts.created_with == InitialRingSettings::default() => return Ok(()),
-        None => config_from(parts.created_with),
+        None => config_from(parts),
     };
 
     let value = Record::Config(Ok(config)).encode();
@@ -46,33 +58,14 @@ pub(super) async fn write(parts: &NodeParts, restored: Option<RingConfig>, timeo
 
 /// Whether `compare` could find anything to warn about.
 pub(in crate::node) fn needs_comparison(parts: &NodeParts) -> bool {
-    parts.created_with != InitialRingSettings::default() || !risks(parts, &ReplicationSettings::default()).is_empty()
+    parts.created_with != InitialRingSettings::default() || risks_files(parts, &ReplicationSettings::default())
 }
 
-/// The ring's settings that put this node's data at risk, unless the node has a value of its own for them.
-fn risks(parts: &NodeParts, ring_settings: &ReplicationSettings) -> Vec<String> {
-    let mut risks = Vec::new();
+/// Whether a cache may start a partition empty beside this node's files, although the user has not asked for that.
+fn risks_files(parts: &NodeParts, ring_settings: &ReplicationSettings) -> bool {
+    let has_files = parts.returning.keep.is_some() && !has_state(parts);
 
-    let has_files = parts.returning.keep.is_some();
-    if has_files && ring_settings.on_loss == OnLoss::Accept && parts.created_with.on_loss.is_none() {
-        let command = parts.ring.command("on-loss wait");
-        risks.push(format!(
-            "this node has a data directory, but with on-loss accept, a partition starts empty if its nodes return \
-             late; run `{command}`, or start the node with --on-loss accept to keep that"
-        ));
-    }
-
-    // Only stateful workers have a ring to themselves.
-    let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
-    if has_state && ring_settings.consistency == Consistency::Eventual && parts.created_with.consistency.is_none() {
-        let command = parts.ring.command("consistency quorum");
-        risks.push(format!(
-            "with consistency eventual, a node whose peers have failed acknowledges changes that only it holds; once \
-             the ring has three nodes, run `{command}`, or start the node with --consistency eventual to keep that"
-        ));
-    }
-
-    risks
+    has_files && ring_settings.on_loss == OnLoss::Accept && parts.created_with.on_loss.is_none()
 }
 
 /// Waits for the ring's settings, and warns about any that differ from this node's or put its data at risk.
@@ -88,8 +81,12 @@ pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Rec
         );
     }
 
-    for risk in risks(&parts, &ring_settings) {
-        tracing::warn!("{risk}");
+    if risks_files(&parts, &ring_settings) {
+        let command = parts.ring.command("on-loss wait");
+        tracing::warn!(
+            "this node has a data directory, but with on-loss accept, a partition starts empty if its nodes return \
+             late; run `{command}`, or start the node with --on-loss accept to keep that"
+        );
     }
 }
 
@@ -126,7 +123,7 @@ fn differences(node_settings: &InitialRingSettings, ring_settings: &ReplicationS
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::types::Factor;
+    use crate::types::{Consistency, Factor};
 
     #[test]
     fn only_explicit_settings_that_differ_are_reported() {

@@ -12,7 +12,7 @@ use crate::coord::{
     StoreIdentity, WatchScope, read_leases, read_meta, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
-use crate::node::persistence::{RingFile, last_ring};
+use crate::node::persistence::{RingFile, last_ring, other_node_with_files};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, Generation, NodeId, NodeName, Time};
 
@@ -77,6 +77,15 @@ pub enum MetaError {
         node: NodeName,
         /// Its version.
         release: String,
+    },
+    /// NATS has no such ring, and a new one would be empty beside the state that another node name has saved.
+    #[error(
+        "NATS does not have this ring, but the data directory has its files under the name '{node}': start that node \
+         (--node {node}), or to begin an empty ring, delete those files or choose another --data-dir"
+    )]
+    FilesOfOtherNode {
+        /// The name with the most data.
+        node: NodeName,
     },
     /// This release cannot read the ring's `meta` record.
     #[error("{0}")]
@@ -216,6 +225,10 @@ async fn agree_voiding(
                 }
             },
             None => {
+                if known.is_none() {
+                    ensure_no_saved_state(parts).await?;
+                }
+
                 let config = known.and_then(|known| known.config.clone());
                 match initial_config::write(parts, config, TIMEOUT).await {
                     Ok(()) => {}
@@ -264,6 +277,16 @@ async fn agree_voiding(
             }
         }
     }
+}
+
+/// A stateful node without files of its own leaves it to a node with files to create the ring.
+async fn ensure_no_saved_state(parts: &NodeParts) -> Result<(), MetaError> {
+    let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
+    if !has_state || parts.process.is_simulated() || last_ring(parts).await.is_some() {
+        return Ok(());
+    }
+
+    other_node_with_files(parts).await.map_or(Ok(()), |node| Err(MetaError::FilesOfOtherNode { node }))
 }
 
 /// Whether the known ring should replace the `meta` in the store.

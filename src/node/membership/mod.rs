@@ -4,6 +4,7 @@
 //! is restored after metadata loss always gets a later generation. Start at `meta::agree`, then `watches`.
 
 mod drain_progress;
+pub(super) mod failed_disk;
 pub(super) mod gc;
 mod identity;
 pub(super) mod initial_config;

@@ -95,7 +95,7 @@ struct Timers {
 
 /// Does all the work that is due. Blocks.
 fn run_pass(round: &CheckpointRound<'_>, timers: &mut Timers) {
-    let CheckpointRound { wal, position, parts, shape, .. } = *round;
+    let CheckpointRound { wal, parts, .. } = *round;
     let now = parts.clock.now();
 
     if now >= timers.next_inspection_at {
@@ -103,7 +103,7 @@ fn run_pass(round: &CheckpointRound<'_>, timers: &mut Timers) {
         inspect(wal);
     }
 
-    FallbackPass { wal, position, parts, shape }.run();
+    FallbackPass { round: *round }.run();
 
     let reasons = round.plan();
     if !timers.rounds.is_due(now, reasons) {

@@ -113,13 +113,19 @@ pub(in crate::node) fn load(
         };
 
         let recoverable = start.recoverable.clone();
-        let wal = Wal::open(Arc::clone(dir), shape, start, options.alert)?;
+        let service_syncs = parts.service.builtin_hooks().facts().syncs();
+        let wal = Wal::open(Arc::clone(dir), shape, start, options.alert, service_syncs)?;
         dir.remove(|file| match file.partition() {
             Some(partition) => file.kind == FileKind::Snapshot || !recoverable.contains(&partition),
             None => false,
         })?;
 
         state.rebooted.iter().for_each(|partition| wal.rebooted.insert(*partition));
+
+        // The next replay would again stop at the pause, until a round has replaced the files from before it.
+        if is_from_log && state.is_interrupted {
+            wal.report(LogInput::Paused("the node stopped while it was writing its files again".to_owned()));
+        }
 
         // Until a round has dated the files by this boot's clock, each restart would depend on the wall clock again.
         if is_from_log && is_from_earlier_boot {

@@ -10,11 +10,13 @@
 
 use std::io;
 
-use super::fallback_files::{Fallback, path, remove};
+use super::fallback_files::{Fallback, Fallbacks, path, remove};
 use super::files::{at, if_present};
+use super::log_health::LogInput;
+use super::round::CheckpointRound;
 use super::snapshot::{FileError, SnapshotMeta, SnapshotReader, SnapshotWriter, boot_clock};
 use super::wal::Wal;
-use crate::node::base::{NodeParts, RingShape};
+use crate::node::base::NodeParts;
 use crate::replica::{Bounds, Follower};
 use crate::types::{Epoch, PartitionId, Version};
 
@@ -27,7 +29,8 @@ pub(in crate::node) struct FallbackStore<'a> {
 impl FallbackStore<'_> {
     /// Has the replica, which is at `version`, saved soon. Returns whether that has been done, or is impossible.
     pub(in crate::node) fn save(self, partition: PartitionId, version: Version) -> bool {
-        if self.wal.durability_problem().is_some() {
+        if let Some(problem) = self.wal.durability_problem() {
+            tracing::warn!(%partition, problem, "cannot keep a replica on disk during its full sync");
             return true;
         }
 
@@ -85,17 +88,24 @@ impl FallbackStore<'_> {
 
 /// One pass over the fallbacks, on the thread that writes checkpoints. All methods block.
 pub(super) struct FallbackPass<'a> {
-    pub(super) wal: &'a Wal,
-    pub(super) position: &'a dyn Fn(PartitionId) -> Option<(Epoch, Version)>,
-    pub(super) parts: &'a NodeParts,
-    pub(super) shape: &'a RingShape,
+    pub(super) round: CheckpointRound<'a>,
 }
 
 impl FallbackPass<'_> {
     /// Writes the files that are wanted, and removes those that are not needed any more.
     pub(super) fn run(&self) {
-        let fallbacks = self.wal.state().fallbacks.clone();
+        let fallbacks = self.round.wal.state().fallbacks.clone();
+        self.update(fallbacks);
+    }
 
+    pub(super) fn write_wanted(&self) {
+        let mut fallbacks = self.round.wal.state().fallbacks.clone();
+        fallbacks.retain(|_, fallback| *fallback == Fallback::Wanted);
+
+        self.update(fallbacks);
+    }
+
+    fn update(&self, fallbacks: Fallbacks) {
         for (partition, fallback) in fallbacks {
             let result = match fallback {
                 Fallback::Wanted => self.write(partition),
@@ -111,23 +121,27 @@ impl FallbackPass<'_> {
 
     /// A failure does not hold up the full sync, because this is then the bad disk.
     fn write(&self, partition: PartitionId) -> Result<(), FileError> {
-        let Some((promised, version)) = (self.position)(partition) else { return Ok(()) };
+        let Some((promised, version)) = (self.round.position)(partition) else { return Ok(()) };
 
         let result = self.write_file(partition, promised, version);
+        self.round.wal.report(LogInput::SnapshotBegan);
         self.replace(partition, Fallback::Wanted, Some(Fallback::Current(version)));
 
         result
     }
 
     fn write_file(&self, partition: PartitionId, promised: Epoch, at: Version) -> Result<(), FileError> {
-        let dir = &*self.wal.dir;
-        let writer = SnapshotWriter { incarnation: uuid::Uuid::nil(), dir, parts: self.parts, shape: self.shape };
-        let is_from_earlier_boot = self.wal.rebooted.contains(partition);
+        self.round.check_room(self.round.parts.service.held_bytes(partition).unwrap_or(0))?;
+
+        let dir = &*self.round.wal.dir;
+        let writer =
+            SnapshotWriter { incarnation: uuid::Uuid::nil(), dir, parts: self.round.parts, shape: self.round.shape };
+        let is_from_earlier_boot = self.round.wal.rebooted.contains(partition);
         let meta = SnapshotMeta { promised, at, replay_from: None, is_from_earlier_boot };
         let staged = writer.stage(partition, &meta, None)?;
 
-        let is_unchanged = (self.position)(partition).is_some_and(|(_, version)| version == at);
-        let is_wanted = self.wal.state().fallbacks.get(&partition) == Some(&Fallback::Wanted);
+        let is_unchanged = (self.round.position)(partition).is_some_and(|(_, version)| version == at);
+        let is_wanted = self.round.wal.state().fallbacks.get(&partition) == Some(&Fallback::Wanted);
 
         if !is_unchanged || !is_wanted {
             return Ok(());
@@ -144,15 +158,15 @@ impl FallbackPass<'_> {
     fn is_obsolete(&self, partition: PartitionId, fallback: Fallback) -> bool {
         match fallback {
             Fallback::Wanted => false,
-            Fallback::Current(saved) => (self.position)(partition).is_some_and(|(_, version)| version != saved),
-            Fallback::Needed => self.wal.has_checkpoint(&[partition]) == [true],
+            Fallback::Current(saved) => (self.round.position)(partition).is_some_and(|(_, version)| version != saved),
+            Fallback::Needed => self.round.wal.has_checkpoint(&[partition]) == [true],
             Fallback::Obsolete => true,
         }
     }
 
     fn remove(&self, partition: PartitionId, fallback: Fallback) -> Result<(), FileError> {
         if self.replace(partition, fallback, None) {
-            remove(&self.wal.dir, partition)?;
+            remove(&self.round.wal.dir, partition)?;
         }
 
         Ok(())
@@ -160,7 +174,7 @@ impl FallbackPass<'_> {
 
     /// Returns `false`, and changes nothing, if another thread has changed the state meanwhile.
     fn replace(&self, partition: PartitionId, expected: Fallback, next: Option<Fallback>) -> bool {
-        let fallbacks = &mut self.wal.state().fallbacks;
+        let fallbacks = &mut self.round.wal.state().fallbacks;
         if fallbacks.get(&partition) != Some(&expected) {
             return false;
         }

@@ -337,6 +337,10 @@ impl DataDir {
         sync_folder(&self.folder)
     }
 
+    pub(in crate::node) fn sync_lock_file(&self) -> io::Result<()> {
+        self.lock_file().sync_all()
+    }
+
     /// The name prefix of this node's temporary files and directories.
     pub(super) fn temp_prefix(&self) -> String {
         format!(".{}.unfinished-", self.prefix)

@@ -92,6 +92,8 @@ pub(super) struct RecoveredState {
     pub(super) lacks_first_log: bool,
     /// A last log that was ignored, because a power failure cut off the end of the log before it.
     pub(super) detached_log: Option<u64>,
+    /// Whether some replicas end at a pause, although a later log has begun.
+    pub(super) is_interrupted: bool,
     /// The incarnation that wrote the files. Nil if the writer had not resumed or acquired any.
     pub(super) incarnation: Option<Uuid>,
     /// That incarnation's last recorded lease renewal count.

@@ -52,7 +52,7 @@ pub(super) use fallback::FallbackStore;
 pub(super) use files::{DataDir, check_writable};
 pub(super) use freshness::PreviousIncarnation;
 pub(super) use loaded::LoadedFiles;
-pub(super) use orphans::find_orphans;
+pub(super) use orphans::{find_orphans, other_node_with_files};
 pub(super) use rebooted::RebootedReplicas;
 pub(super) use replay::last_ring;
 pub(super) use retained::{RetainedCell, RetainedReplicas, discard};

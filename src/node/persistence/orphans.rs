@@ -3,7 +3,7 @@
 //!
 //! Nodes may share a directory. Files are therefore no orphans while a process has locked them, or if they have the
 //! current ring's ID. That ID survives the loss of the store, because the nodes restore it from their files. Start at
-//! `find_orphans`. All functions block, and change no file.
+//! `find_orphans`. Nothing here changes a file.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,6 +17,7 @@ use uuid::Uuid;
 use super::files::{DataDir, DataFile, data_files_in, if_present, lock_path};
 use super::replay::last_header;
 use super::ring_file::RingFile;
+use crate::node::base::NodeParts;
 use crate::types::{NodeName, RingName, SharedSort};
 
 /// The orphans in one directory.
@@ -45,7 +46,7 @@ impl fmt::Display for Orphans {
     }
 }
 
-/// Searches the directory of a node whose ring has the ID `ring_id`.
+/// Searches the directory of a node whose ring has the ID `ring_id`. Blocks.
 pub(in crate::node) fn find_orphans(dir: &DataDir, ring: &RingName, ring_id: Uuid) -> io::Result<Option<Orphans>> {
     let files = if_present(data_files_in(&dir.folder))?.unwrap_or_default();
 
@@ -63,6 +64,15 @@ pub(in crate::node) fn find_orphans(dir: &DataDir, ring: &RingName, ring_id: Uui
     let Some(largest) = nodes.next() else { return Ok(None) };
 
     Ok(Some(Orphans { folder: dir.folder.clone(), ring: ring.clone(), largest, others: nodes.collect() }))
+}
+
+/// The node that has the most data of this ring in this node's directory, other than this node. It may be running.
+pub(in crate::node) async fn other_node_with_files(parts: &NodeParts) -> Option<NodeName> {
+    let folder = parts.returning.keep.clone()?;
+    let files = parts.process.run_blocking(move || data_files_in(&folder)).await.ok()?.ok()?;
+    let others = bytes_by_node(&files, &parts.ring).into_iter().filter(|(node, _)| *node != parts.node);
+
+    others.max_by_key(|(_, bytes)| *bytes).map(|(node, _)| node)
 }
 
 /// The size of each node's files, for the rings of this name.

@@ -18,7 +18,7 @@ use super::stamp::{Stamp, WalPosition};
 use super::wal::{WalHeader, WalRecord};
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Apply, Follower, ReplicatedChange};
-use crate::types::{CollectByInsertion, PartitionId, Time};
+use crate::types::{CollectByInsertion, Incarnation, PartitionId, Time};
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
@@ -158,7 +158,7 @@ impl Replay<'_> {
         let mut not_continued = BTreeSet::from_iter(not_continued.map(|start| start.partition));
 
         // The stamp of files that were moved aside names no incarnation, so an operator has put these back.
-        if !self.stamp.incarnation.is_nil() {
+        if !self.stamp.incarnation.is_nil() && !self.stamp.is_paused {
             not_continued.extend(self.pauses.interrupted());
         }
 
@@ -180,6 +180,7 @@ impl Replay<'_> {
         let is_stamp_stale = self.stamp.reached().is_some_and(|end| Some(end) < self.continuity.incarnation_start);
         let heartbeat = stamp.map(|stamp| stamp.heartbeat).or(is_stamp_stale.then_some(0));
 
+        let is_interrupted = self.stamp.is_paused && !self.pauses.interrupted().is_empty();
         let is_foreign = self.header.is_some() && !self.is_of_this_ring();
         let Self { replicas, recovered, .. } = self;
         let is_truncated = stamp.is_some_and(|stamp| recovered.log_end < stamp.synced);
@@ -196,7 +197,8 @@ impl Replay<'_> {
                 .into_iter()
                 .map(|(partition, (follower, _))| (partition, follower))
                 .collect_by_insertion(),
-            incarnation: self.header.map(|header| header.incarnation),
+            incarnation: stamp.map(|stamp| stamp.incarnation).or(self.header.map(|header| header.incarnation)),
+            is_interrupted,
             heartbeat,
             freshness,
             ..recovered
@@ -206,7 +208,10 @@ impl Replay<'_> {
     /// The stamp, which says how far the logs had been synced, if the incarnation of the last header wrote it.
     fn own_stamp(&self) -> Option<Stamp> {
         let header = self.header.as_ref()?;
-        (header.incarnation == self.stamp.incarnation).then_some(self.stamp)
+        let [logged, stamped] = [header.incarnation, self.stamp.incarnation].map(|id| Incarnation { start: 0, id });
+
+        // A paused log lacks the header of an incarnation that has inherited the replicas since.
+        (logged == stamped || (self.stamp.is_paused && stamped.continues(&logged))).then_some(self.stamp)
     }
 
     fn is_from_earlier_boot(&self) -> bool {

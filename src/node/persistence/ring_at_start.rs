@@ -31,12 +31,12 @@ impl From<Vec<Update>> for RingAtStart {
 }
 
 impl RingAtStart {
-    /// Whether a takeover compares the files of two nodes, so that old ones do no harm. A stopped member of a
-    /// release before 0.8 has left files for which that does not hold.
-    pub(in crate::node) fn compares_files(&self) -> bool {
+    /// Whether files stay valid after a run without them. A stopped member of a release before 0.8 has left files for
+    /// which that does not hold.
+    pub(in crate::node) fn keeps_files_of_earlier_runs(&self) -> bool {
         let mut members = self.members.values().filter(|member| !member.is_forgotten());
 
-        self.config.as_ref().is_some_and(needs_second_replica) && members.all(|member| member.facts.recovers_disks)
+        !self.members.is_empty() && members.all(|member| member.facts.recovers_disks)
     }
 
     pub(in crate::node) fn is_forgotten(&self, node: &NodeName) -> bool {
@@ -56,7 +56,7 @@ impl RingAtStart {
         let Some(member) = self.members.get(&id.node) else { return false };
 
         match member.incarnation.start.saturating_sub(id.incarnation.start) {
-            0 => member.is_forgotten(),
+            0 => member.is_forgotten() || member.facts.has_failed_disk,
             1 => {
                 let was_forgotten = member.is_forgotten() || member.facts.was_forgotten;
                 was_forgotten || !member.incarnation.continues(&id.incarnation)

@@ -9,6 +9,7 @@ use std::io;
 
 use super::archive::report_unused;
 use super::disk_budget::{DiskBudget, DiskUsage};
+use super::fallback::FallbackPass;
 use super::files::{DataFile, FileKind};
 use super::inspection::{inspect, report_disturbance};
 use super::log_health::LogInput;
@@ -189,6 +190,9 @@ impl CheckpointRound<'_> {
 
             self.wal.report(LogInput::SnapshotBegan);
             on_progress(checkpoints.written.len());
+
+            // A full sync waits for its fallback, and a round can take minutes.
+            FallbackPass { round: *self }.write_wanted();
         }
 
         if let Err(error) = self.sync_directory(&checkpoints) {
@@ -273,7 +277,7 @@ impl CheckpointRound<'_> {
 
     /// A snapshot that fills the disk would also stop the log, and with it make all files outdated. The last round
     /// tries in any case if they are outdated already, because a snapshot can be smaller than its replica.
-    fn check_room(&self, snapshot_bytes: u64) -> io::Result<()> {
+    pub(super) fn check_room(&self, snapshot_bytes: u64) -> io::Result<()> {
         let needed_bytes = snapshot_bytes + LOG_ROOM_BYTES;
         let is_last_chance = self.is_last && self.wal.state().health.is_outdated();
 

@@ -39,6 +39,8 @@ pub(super) struct Stamp {
     pub(super) heartbeat: u64,
     /// Logs that end before this position are missing writes.
     pub(super) synced: Option<WalPosition>,
+    /// The log is paused, but nothing after the pause has been acknowledged. The padding of older stamps reads as `false`.
+    pub(super) is_paused: bool,
 }
 
 impl Stamp {
@@ -87,7 +89,8 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(Stamp::read(&file).unwrap(), None);
 
-        let stamp = Stamp { incarnation: Uuid::max(), heartbeat: u64::MAX, synced: Some(WalPosition::NEVER) };
+        let stamp =
+            Stamp { incarnation: Uuid::max(), heartbeat: u64::MAX, synced: Some(WalPosition::NEVER), is_paused: true };
         stamp.write(&file).unwrap();
         assert_eq!(Stamp::read(&file).unwrap(), Some(stamp));
 

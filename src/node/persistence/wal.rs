@@ -9,7 +9,8 @@
 //! `tickets` has the counters and their order.
 //!
 //! If the log cannot be written or has been removed, it is *paused*: the files stay, but are marked as outdated until a
-//! round of checkpoints has replaced them all.
+//! round of checkpoints has replaced them all. A service that syncs acknowledges nothing meanwhile, so its files stay
+//! valid.
 //!
 //! # Locks
 //!
@@ -163,6 +164,8 @@ pub(in crate::node) struct Wal {
     pub(super) checkpoint_round: Mutex<()>,
     pub(super) warning_throttle: Throttle,
     pub(super) alert: PersistenceAlert,
+    /// Whether the service acknowledges only what the log has synced.
+    service_syncs: bool,
     /// Empty unless the service is stateful.
     pub(in crate::node) rebooted: RebootedReplicas,
 }
@@ -540,6 +543,7 @@ impl Wal {
         shape: &RingShape,
         start: WalStart,
         alert: PersistenceAlert,
+        service_syncs: bool,
     ) -> io::Result<Self> {
         let WalStart { log: number, previous_end, incarnation, stamp, recoverable, changed_since_wall_ms } = start;
         if let Some(end) = previous_end {
@@ -597,6 +601,7 @@ impl Wal {
             checkpoint_round: Mutex::default(),
             warning_throttle: Throttle::new(WARNING_INTERVAL),
             alert,
+            service_syncs,
             rebooted: RebootedReplicas::default(),
         })
     }
@@ -673,6 +678,8 @@ impl Wal {
 
         let mut state = self.state();
         match synced {
+            // A pause has dropped the records that were not written yet.
+            Ok(()) if current_file.is_none() || state.file.is_none() => {}
             Ok(()) => state.stamp.synced = Some(end),
             Err(error) => self.pause(&mut state, &error),
         }
@@ -773,7 +780,10 @@ impl Wal {
     pub(super) fn write_stamp(&self) -> bool {
         let _stamping = self.stamping.lock();
         let state = self.state();
-        let stamp = if state.health.is_outdated() { state.stamp.outdated() } else { state.stamp };
+        let stamp = match state.health.is_outdated() {
+            true if !self.service_syncs => state.stamp.outdated(),
+            is_paused => Stamp { is_paused, ..state.stamp },
+        };
         drop(state);
 
         // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
@@ -801,7 +811,7 @@ impl Wal {
         let start =
             WalStart { log: 1, previous_end: None, incarnation, stamp, recoverable, changed_since_wall_ms: None };
 
-        Self::open(Arc::new(DataDir::for_test(folder)?), &shape, start, PersistenceAlert::default())
+        Self::open(Arc::new(DataDir::for_test(folder)?), &shape, start, PersistenceAlert::default(), false)
     }
 }
 

@@ -40,6 +40,8 @@ pub(super) struct ReplicationContext {
     pub(super) service: Arc<dyn Service>,
     /// Whether the service is stateful, so that its replicas may be the only copies of its data.
     pub(super) has_state: bool,
+    /// Whether the service acknowledges only what the members have synced.
+    pub(super) service_syncs: bool,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) events: EventSender,

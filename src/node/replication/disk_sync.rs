@@ -1,4 +1,5 @@
 //! Makes the writes of owned partitions *durable*: recoverable from the disk of every member after a power failure.
+//! Members without a log are not waited for, so that a rolling restart can give a ring its data directories.
 //!
 //! Each member, including this node, has a queue of the versions that it is to confirm, and at most one request in
 //! flight. That request covers all partitions. Start at `DurableLog::confirmed`.
@@ -31,6 +32,13 @@ const STALLED_AFTER: Duration = Duration::from_secs(4);
 const PARTITIONS_PER_REQUEST_MAX: usize = 2048;
 /// As a sequence number, marks a log that has rejected a change.
 const REJECTED: u64 = u64::MAX;
+
+/// Whether a node whose log is failing can become a member without its replica on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailingLog {
+    Excused,
+    Awaited,
+}
 
 /// The durability of one partition's writes during one grant.
 pub(super) struct DurableLog {
@@ -138,12 +146,13 @@ impl DurableLog {
         }
     }
 
-    /// Waits until a node that is about to become a member has confirmed `version`, or turns out to have a failing log.
-    /// Returns `false` if the node is no longer wanted first.
+    /// Waits until a node that is about to become a member has confirmed `version`, or is excused. Returns `false` if
+    /// the node is no longer wanted first.
     pub(super) async fn saved_by(
         self: &Arc<Self>,
         node: &NodeId,
         version: Version,
+        failing_log: FailingLog,
         is_wanted: impl Fn() -> bool,
     ) -> bool {
         // An earlier confirmation may concern a replica that has been erased since.
@@ -157,7 +166,8 @@ impl DurableLog {
                 break false;
             }
 
-            if confirmed >= Some(version) || self.syncs.problem_of(node).is_some() {
+            let is_excused = failing_log == FailingLog::Excused && self.syncs.problem_of(node).is_some();
+            if confirmed >= Some(version) || is_excused || !self.syncs.has_log(node) {
                 break true;
             }
 
@@ -171,7 +181,9 @@ impl DurableLog {
 
     fn pending_members(&self, version: Version) -> Vec<NodeId> {
         let members = self.members();
-        members.iter().filter(|(_, confirmed)| **confirmed < Some(version)).map(|(node, _)| node.clone()).collect()
+        let behind = members.iter().filter(|(_, confirmed)| **confirmed < Some(version)).map(|(node, _)| node);
+
+        behind.filter(|node| self.syncs.has_log(node)).cloned().collect()
     }
 
     /// Also true of a node that is neither a member nor joining.
@@ -248,9 +260,13 @@ impl DiskSyncs {
         self.is_in_use.store(true, Ordering::Relaxed);
     }
 
+    fn has_log(&self, node: &NodeId) -> bool {
+        !self.facts.lacks_write_ahead_log(node)
+    }
+
     fn problem_of(&self, node: &NodeId) -> Option<String> {
-        if self.facts.lacks_write_ahead_log(node) {
-            return Some(NO_LOG.to_owned());
+        if !self.has_log(node) {
+            return None;
         }
 
         let own_problem = if *node == self.me { self.wal.durability_problem() } else { None };
@@ -319,7 +335,7 @@ impl DiskSyncs {
         let mut queues = self.queues();
         let queue = queues.get_mut(node)?;
 
-        let needs_polling = queue.problem.is_some() && self.facts.is_live(node);
+        let needs_polling = queue.problem.is_some() && self.facts.is_live(node) && self.has_log(node);
         if queue.wanted.is_empty() && !needs_polling {
             queues.remove(node);
             return None;

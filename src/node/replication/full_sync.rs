@@ -167,26 +167,29 @@ impl FullSyncSender<'_> {
         acknowledged.try_buffered(window).try_fold(0_u32, |count, ()| async move { Ok(count + 1) }).await
     }
 
-    /// While the in-sync set is too small, the peer may be eligible, so it saves its replica before that is erased. A
-    /// disk that takes too long is not waited for, because the partition serves nothing meanwhile.
+    /// While the in-sync set is too small, the peer may be eligible, so it saves its replica before that is erased.
+    /// The peer itself gives up if its disk stalls or fails. If it is silent, the full sync fails.
     async fn secure_fallback(&self) -> Result<(), ReplicationFailure> {
         let is_needed = || {
             let replicas = self.leader.committed_replicas();
-            self.leader.guards_against_bad_disk() && !replicas.suffice_for(replicas.consistency)
+            self.leader.has_log() && !replicas.suffice_for(replicas.consistency)
         };
 
         if !self.context.has_state || !holds(Guard::FallbackBeforeSync) {
             return Ok(());
         }
 
-        let started_at = self.now();
+        let mut heard_at = self.now();
         let request = RecoveryRequest::SaveFallback { partition: self.leader.partition() };
 
-        while is_needed() && self.now().since(started_at) < STALLED_AFTER {
+        while is_needed() {
             self.tail()?;
 
-            if self.context.request_recovery(self.to, request).await == Ok(RecoveryResponse::Saved) {
-                break;
+            match self.context.request_recovery(self.to, request).await {
+                Ok(RecoveryResponse::Saved) => break,
+                Ok(_) => heard_at = self.now(),
+                Err(_) if self.now().since(heard_at) >= STALLED_AFTER => return Err(ReplicationFailure::Timeout),
+                Err(_) => {}
             }
 
             tokio::time::sleep(FALLBACK_POLL_INTERVAL).await;

@@ -124,6 +124,7 @@ impl ReplicaManager {
             bus: Arc::clone(&parts.bus),
             service: Arc::clone(&parts.service),
             has_state: parts.service.builtin_hooks().exclusive_kind.is_some(),
+            service_syncs: parts.service.builtin_hooks().facts().syncs(),
             clock: Arc::clone(&parts.clock),
             inputs,
             events,

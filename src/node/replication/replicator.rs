@@ -13,6 +13,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::context::ReplicationContext;
+use super::disk_sync::FailingLog;
 use super::flow::link::{Link, split_into_messages};
 use super::flow::peers::{ReplicationLink, SLOW_ROUND_TRIP};
 use super::full_sync::full_sync;
@@ -165,7 +166,7 @@ impl Replicator {
             self.context.log_budget.update(&leader, self.context.service.as_ref());
         }
 
-        let awaits_disks = || self.context.has_state && leader.guards_against_bad_disk();
+        let awaits_disks = || self.context.has_state && leader.has_log();
 
         self.inputs.extend(reports.into_iter().filter_map(|report| match report {
             (LeaderReport::CaughtUp(node), Some(op)) if awaits_disks() => {
@@ -285,8 +286,11 @@ impl Drop for Replicator {
 
 /// A member without a snapshot would return from a crash without data, and so count as the one bad disk.
 async fn report_once_saved(context: Arc<ReplicationContext>, leader: Arc<LeaderHandle>, node: NodeId, op: OpId) {
+    // The files of a service that syncs stay valid when its log fails, so a member's must lack no acknowledged write.
+    let failing_log = if context.service_syncs { FailingLog::Awaited } else { FailingLog::Excused };
+
     // The state machine removes a learner that has died.
-    if leader.wait_until_saved(&node, || true).await {
+    if leader.wait_until_saved(&node, failing_log, || true).await {
         let input = Input::CaughtUp { partition: leader.partition(), epoch: leader.epoch(), node, op };
         let _ = context.inputs.send(input).await;
     }

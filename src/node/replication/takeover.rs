@@ -17,6 +17,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
 use super::answers::{self, Answer};
+use super::disk_sync::FailingLog;
 use super::leader::LeaderHandle;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
 use super::recovery::restore_fallback;
@@ -340,7 +341,7 @@ impl Takeover<'_> {
         }
 
         let is_saved = async |node| {
-            let saved = leader.wait_until_saved(node, || self.replicas.facts.is_live(node));
+            let saved = leader.wait_until_saved(node, FailingLog::Excused, || self.replicas.facts.is_live(node));
             tokio::time::timeout(SAVE_TIMEOUT, saved).await == Ok(true)
         };
 

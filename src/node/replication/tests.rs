@@ -108,6 +108,7 @@ fn node_with(
         steps: Arc::default(),
         log_budget: LogBudget::new(0),
         has_state: false,
+        service_syncs: false,
     };
 
     let node = ReplicaManager {

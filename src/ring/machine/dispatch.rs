@@ -182,6 +182,8 @@ fn awaits_successors(state: &MachineState) -> bool {
 }
 
 fn config_changed(state: &mut MachineState) {
+    coordinator::safe_defaults::config_changed(state);
+
     let config = state.view.config_in_force();
     state.emit(match state.view.config_error() {
         Some(reason) => Event::ConfigRefused { reason: reason.to_owned() },

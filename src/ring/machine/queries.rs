@@ -1,6 +1,6 @@
 //! The read-only methods of [`Machine`]: status reports, and what the driver needs to know about the ring.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Machine;
@@ -217,6 +217,25 @@ impl Machine {
         let complete = self.state.view.sets_with_planned_members(wanted);
 
         if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
+    }
+
+    /// Describes the partitions that serve nothing until more nodes run, if there are any.
+    pub(crate) fn describe_unavailability(&self) -> Option<String> {
+        let plan = self.state.current_plan().filter(|_| self.has_joined() && self.state.is_replicating())?;
+
+        let waits = self.partition_waits();
+        if !waits.is_empty() {
+            let absent = BTreeSet::from_iter(waits.iter().flat_map(|(_, wait)| &wait.absent).map(NodeName::as_str));
+            let absent = Vec::from_iter(absent).join(", ");
+
+            return Some(format!("{} partitions wait for the data of these nodes: {absent}", waits.len()));
+        }
+
+        let level = plan.config.consistency;
+        let needed = level.replicas_needed(plan.config.factor().get());
+        let running = plan.members.len();
+
+        (running < needed).then(|| format!("consistency {level} needs {needed} nodes, but the ring has {running}"))
     }
 
     /// On the coordinator, describes the nodes that keep failing soon after they start, if there are any.

@@ -24,7 +24,10 @@ pub(in crate::state) fn check_replicas(grant: &Grant, rule: CommitRule) -> Resul
     let replicas = log.copies();
     if !replicas.suffice_for(replicas.consistency) {
         let shortage = describe_shortage(grant.partition, replicas);
-        let message = format!("{shortage}; retry when more nodes are available");
+        let message = format!(
+            "{shortage}; retry when more nodes are available: start the stopped ones, or remove those that will not \
+             return with 'nats-ring forget NODE'"
+        );
         return Err(ServiceError::not_executed(ErrorCode::NotEnoughReplicas, message));
     }
 

@@ -58,7 +58,7 @@ fn key_index(name: &str) -> usize {
 /// The settings of a stateful round.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Whether the sidecars have `--sync`.
+    /// Whether the sidecars sync, as they do by default.
     pub sync: bool,
     /// If false, no disk fails, and the nodes return from an outage with their files intact.
     pub spoils_disks: bool,

@@ -388,8 +388,8 @@ impl Fixture {
     pub async fn configure_with(&self, replicas: u8, consistency: Consistency, on_loss: OnLoss) {
         let mut config = RingConfig::default();
         config.replicas = Some(Factor::new(replicas).unwrap());
-        config.consistency = consistency;
-        config.on_loss = on_loss;
+        config.choose_consistency(consistency);
+        config.choose_on_loss(on_loss);
 
         let record = Record::Config(Ok(config)).encode();
         self.ring.store().cas(&Key::Config.text(), Revision::NONE, record, SECOND).await.unwrap();

@@ -191,7 +191,8 @@ async fn every_endpoint_of_a_sidecar_needs_its_role_and_its_keys() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_endpoint_of_a_stateful_sidecar_needs_its_role_and_its_keys() {
     let worker = Worker::start(true).await;
-    let arguments = ["sidecar", "--state", "--worker", &worker.url, "--worker-timeout", "30s", "--replicas", "1"];
+    let arguments =
+        ["sidecar", "--state", "--temporary", "--worker", &worker.url, "--worker-timeout", "30s", "--replicas", "1"];
     let site = Site::start(&every_kind(), &arguments).await;
 
     check_all_endpoints(&site).await;

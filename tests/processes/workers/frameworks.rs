@@ -472,7 +472,8 @@ async fn assert_only_the_blocking_message_becomes_a_dead_letter(kind: &str, time
     }
 
     let consume = "--consume ORDERS --message-key token:2 --dead-letter dead.x --max-attempts 2";
-    let flags = format!("{kind} {timeout_flag} 3s {consume}");
+    let storage = if kind.is_empty() { "" } else { "--temporary" };
+    let flags = format!("{kind} {timeout_flag} 3s {consume} {storage}");
     let node = ring.owner(flags.trim(), format!("node blocking_consumer.cjs {kind}").trim()).await;
 
     shows(&node, "/metrics", "consumer_messages_total 3\n").await;

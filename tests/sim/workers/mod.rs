@@ -121,7 +121,7 @@ impl<W: Workload> WorkerRing<W> {
         let ring = builder.build();
         let workload = workload_in(&ring);
         config.replicas = workload.replicas().or(config.replicas);
-        config.consistency = workload.consistency().unwrap_or(config.consistency);
+        config.choose_consistency(workload.consistency().unwrap_or(config.consistency));
 
         let record = Record::Config(Ok(config)).encode();
         ring.store().cas(&Key::Config.text(), Revision::NONE, record, LEASE).await.unwrap();

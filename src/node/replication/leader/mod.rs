@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::DISK_SYNC_TIMEOUT;
 use super::disk_sync::DurableLog;
+use super::disk_sync::FailingLog;
 use super::flow::backlog::ReplicationBacklog;
 use super::flow::link::Link;
 use super::flow::peers::ReplicationLinks;
@@ -343,16 +344,18 @@ impl LeaderHandle {
         Ok(tail)
     }
 
-    /// Whether the partition must survive the loss of any one disk, provided that the service is stateful.
-    pub(super) fn guards_against_bad_disk(&self) -> bool {
-        let ReplicationState { factor, consistency, .. } = self.committed_replicas();
-
-        consistency.replicas_needed(factor) > 1 && self.durable_log.is_some()
+    pub(super) fn has_log(&self) -> bool {
+        self.durable_log.is_some()
     }
 
-    /// Waits until the writes that `node` has acknowledged are on its disk, unless its log is failing. Returns `false`
-    /// if ownership ends first, or the node stops being a peer or being live.
-    pub(super) async fn wait_until_saved(&self, node: &NodeId, is_live: impl Fn() -> bool) -> bool {
+    /// Waits until the writes that `node` has acknowledged are on its disk. Returns `false` if ownership ends first,
+    /// or the node stops being a peer or being live.
+    pub(super) async fn wait_until_saved(
+        &self,
+        node: &NodeId,
+        failing_log: FailingLog,
+        is_live: impl Fn() -> bool,
+    ) -> bool {
         let Some(log) = &self.durable_log else { return true };
         if !holds(Guard::SavedBeforeJoining) {
             return true;
@@ -363,7 +366,7 @@ impl LeaderHandle {
 
         let is_wanted = || !self.ended.is_cancelled() && (log.is_own(node) || (is_live() && !self.excludes(node)));
 
-        log.saved_by(node, version, is_wanted).await
+        log.saved_by(node, version, failing_log, is_wanted).await
     }
 
     async fn member_removed(&self, node: &NodeId) {

@@ -75,14 +75,17 @@ pub(crate) fn remove_from_view(state: &mut MachineState, nodes: &[NodeName]) {
     }
 }
 
-/// The youngest failed nodes, as many as the ring lacks for its replicas. Without their records, it would look like a
-/// ring that was meant to be small.
+/// The youngest nodes that have failed, or have stopped with state in their files, as many as the ring lacks for its
+/// replicas. Without their records, it would look like a ring that was meant to be small.
 fn missed_nodes(view: &View) -> Vec<NodeName> {
     let Some(plan) = &view.plan else { return Vec::new() };
     let lacking = plan.record.config.factor().get().saturating_sub(plan.record.members.len());
 
     let mut failed = Vec::from_iter(view.members.iter().filter(|(node, seen)| {
-        seen.record.replicates && seen.record.state != MemberState::Left && view.plan_member(node).is_none()
+        let has_failed = seen.record.replicates && seen.record.state != MemberState::Left;
+        let has_state = seen.record.remains() && seen.record.facts.has_write_ahead_log;
+
+        (has_failed || has_state) && view.plan_member(node).is_none()
     }));
     failed.shared_sort_by_key(|(_, seen)| Reverse(seen.record.since));
 

@@ -34,7 +34,7 @@ pub(super) fn matches_plan_member(planned: &PlanMember, LiveMember { node, membe
     let PlanMember { id, since, draining, zone, weight, excluded, replicates, return_ms } = planned;
     (&id.node, id.incarnation, *since) == (node, member.incarnation, member.since)
         && *draining == (member.state == MemberState::Draining)
-        && (zone, *weight, excluded) == (&member.zone, member.weight, &member.excluded)
+        && (zone.as_deref(), *weight, excluded) == (member.failure_zone(), member.weight, &member.excluded)
         && (*replicates, *return_ms) == (member.replicates, member.return_ms)
 }
 

@@ -7,6 +7,7 @@
 //! - `failure_detector`: which node coordinates, which leases to watch, and evictions.
 //! - `crash_loops`, `members`, `reservations`: the inputs of the next plan.
 //! - `planning`: computing and writing the plan.
+//! - `safe_defaults`: the settings that a stateful ring adopts as it grows.
 //! - `gc`: clean-up of departed nodes' records.
 
 pub(super) mod crash_loops;
@@ -15,6 +16,7 @@ pub(super) mod gc;
 mod members;
 pub(super) mod planning;
 pub(super) mod reservations;
+pub(super) mod safe_defaults;
 
 use std::collections::BTreeMap;
 
@@ -85,6 +87,10 @@ fn check_membership(state: &mut MachineState) {
     if may_plan && (state.coordination.all_leases_seen || !guard::holds(Guard::AllLeasesSeen)) {
         planning::plan_if_needed(state);
     }
+
+    if coordinating {
+        safe_defaults::store_if_due(state);
+    }
 }
 
 /// Emits events for members that joined, began to drain or left, according to the plan.
@@ -110,10 +116,14 @@ fn emit_member_changes(state: &mut MachineState) {
     }
 }
 
-/// Handles the result of an eviction or a plan write. Returns whether `op` was such a write.
+/// Handles the result of an eviction, or of a write of the plan or `config`. Returns whether `op` was such a write.
 pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) -> bool {
     if let Some((id, silent)) = state.coordination.evictions.remove(&op) {
         failure_detector::eviction_done(state, &id, silent, result);
+        return true;
+    }
+
+    if safe_defaults::cas_done(state, op) {
         return true;
     }
 

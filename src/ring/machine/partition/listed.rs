@@ -4,7 +4,8 @@
 //! Every listed node had every acknowledged write, but one of them may have a bad disk. A node is *confirmed* if its
 //! process has kept running since the claim first named it, because its replica then owes nothing to its disk. A
 //! takeover needs a confirmed node, or two *answers*, of which one is from a good disk. A node that has returned without
-//! data, or that an operator has forgotten, is the bad one, and so counts as an answer.
+//! data, that an operator has forgotten, or that alone cannot write to its disk, is the bad one, and so counts as an
+//! answer. That shortcut is taken only if it lets the partition serve sooner.
 //!
 //! The claim shows who is confirmed, because only a held claim names a node's current incarnation. A node that claims
 //! without being confirmed must appear in the set, so it also lists its earlier incarnation as eligible.
@@ -159,7 +160,24 @@ impl<'a> Listed<'a> {
         }
 
         let possible = self.survivors.len() + self.absent.len();
-        ANSWERS_NEEDED.saturating_sub(self.without_data).min(possible).max(1)
+        let excused = if self.is_second_answer_free() { 0 } else { self.bad_disks() };
+
+        ANSWERS_NEEDED.saturating_sub(excused).min(possible).max(1)
+    }
+
+    /// Whether a second survivor is there anyway, or too few nodes run to serve anything.
+    fn is_second_answer_free(&self) -> bool {
+        let running = self.state.current_plan().map_or(0, |plan| plan.members.len());
+
+        self.survivors.len() >= ANSWERS_NEEDED || running < eligibility::replicas_needed(self.state)
+    }
+
+    fn bad_disks(&self) -> usize {
+        let facts = self.absent.iter().filter_map(|node| self.state.view.facts_of(node));
+        let failed = facts.filter(|facts| facts.has_failed_disk).count();
+
+        // Several disks that fail together are probably full, and their files are intact.
+        self.without_data + usize::from(failed == 1)
     }
 
     /// The time until `on-loss accept` ends the wait. `None` if the wait has no end, or has not been timed yet.

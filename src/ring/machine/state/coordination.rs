@@ -25,6 +25,10 @@ pub(crate) struct Coordination {
     pub(crate) evictions: BTreeMap<OpId, (NodeId, Duration)>,
     pub(crate) plan_op: Option<PlanWrite>,
     pub(crate) plan_retry_at: Time,
+    /// The write of `config` in flight.
+    pub(crate) config_op: Option<OpId>,
+    /// `config` is not written before this time.
+    pub(crate) config_write_at: Time,
     /// Live nodes that are not yet in the plan, and when each was first seen.
     pub(crate) joining: BTreeMap<NodeId, Time>,
     /// Members of the plan whose leases have not been seen yet, and since when.

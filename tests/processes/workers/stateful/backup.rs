@@ -454,16 +454,6 @@ async fn a_state_over_the_quota_and_a_cache_command_fail_at_once_with_their_caus
 }
 
 #[tokio::test]
-async fn a_stateful_node_warns_once_of_eventual_consistency_unless_it_was_chosen() {
-    let mut ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
-    ring.spawn("w2", &format!("--partitions 8 {PATIENT} --consistency eventual"), SCRIPTED);
-    ring.settled().await;
-
-    let warnings = |name| ring.node(name).log().matches("run `nats-ring consistency quorum --platform ").count();
-    assert_eq!([warnings("w1"), warnings("w2")], [1, 0]);
-}
-
-#[tokio::test]
 async fn an_export_with_only_stream_positions_keeps_a_backup() {
     let mut ring = StatefulRing::new().await;
     let file = file_in(&ring, "state.jsonl");

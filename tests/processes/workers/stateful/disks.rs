@@ -29,17 +29,27 @@ struct DiskRing {
     ring: StatefulRing,
     disks: BTreeMap<&'static str, SmallDisk>,
     fault_library: PathBuf,
+    flags: &'static str,
 }
 
 impl DiskRing {
+    /// Calls continue on a disk that has failed.
+    async fn start_without_sync(nodes: &[&'static str], disk_bytes: u64) -> Self {
+        Self::start_with(nodes, disk_bytes, "--sync=false").await
+    }
+
     async fn start(nodes: &[&'static str], disk_bytes: u64) -> Self {
+        Self::start_with(nodes, disk_bytes, "").await
+    }
+
+    async fn start_with(nodes: &[&'static str], disk_bytes: u64, flags: &'static str) -> Self {
         let ring = StatefulRing::new().await;
         let mount =
             |name: &&'static str| (*name, SmallDisk::mount(&ring.folder_of(&format!("{name}-disk")), disk_bytes));
         let disks = nodes.iter().map(mount).collect();
         let fault_library = preload::build("tests/processes/data_dir/disk_faults.c");
 
-        let mut started = Self { ring, disks, fault_library };
+        let mut started = Self { ring, disks, fault_library, flags };
         started.spawn_all().await;
         started
     }
@@ -54,15 +64,25 @@ impl DiskRing {
     }
 
     fn spawn_all_without_waiting(&mut self) {
-        for name in self.disks.keys() {
-            let replication = format!("--partitions 8 --replicas {} --consistency quorum", self.disks.len());
-            let flags = format!("{PATIENT} {replication} --data-dir {}", self.data_dir(name).display());
-            let mut command = self.ring.command(name, &flags, SCRIPTED);
-
-            command.env("LD_PRELOAD", &self.fault_library).env("DISK_FAULTS", self.ring.folder_of(name));
-            command.env("DISK_FAULTS_DATA", self.ring.folder_of(&format!("{name}-disk")));
-            self.ring.cluster.spawn_command(name, command);
+        for name in Vec::from_iter(self.disks.keys().copied()) {
+            self.spawn(name);
         }
+    }
+
+    fn command(&self, name: &str) -> Command {
+        let replication = format!("--partitions 8 --replicas {} --consistency quorum", self.disks.len());
+        let flags = format!("{PATIENT} {replication} {} --data-dir {}", self.flags, self.data_dir(name).display());
+        let mut command = self.ring.command(name, &flags, SCRIPTED);
+
+        command.env("LD_PRELOAD", &self.fault_library).env("DISK_FAULTS", self.ring.folder_of(name));
+        command.env("DISK_FAULTS_DATA", self.ring.folder_of(&format!("{name}-disk")));
+
+        command
+    }
+
+    fn spawn(&mut self, name: &str) -> &NodeProcess {
+        let command = self.command(name);
+        self.ring.cluster.spawn_command(name, command)
     }
 
     fn crash_all(&mut self) {
@@ -126,6 +146,30 @@ impl DiskRing {
             (count == json!(expected)).then_some(()).ok_or(count)
         })
         .await;
+    }
+
+    /// Fills all disks, and calls until that is rejected. Returns the acknowledged count.
+    async fn count_until_full(&self) -> i64 {
+        let mut count = self.ring.add("w1", "counter", 1).await;
+        self.disks.values().for_each(SmallDisk::fill);
+
+        loop {
+            let answer = self.ring.call("w1", "add", &json!({ "key": "counter", "by": 1 })).await;
+            let Some(next) = answer.json()["count"].as_i64() else { return count };
+
+            count = next;
+        }
+    }
+
+    /// Asserts that the counter has every acknowledged call, and at most the one that failed.
+    async fn assert_count(&self, acknowledged: i64) {
+        let count = eventually(LIMIT, "the counter is served", || async {
+            let answer = self.ring.call("w1", "add", &json!({ "key": "counter", "by": 0 })).await;
+            answer.json()["count"].as_i64().ok_or_else(|| answer.text())
+        })
+        .await;
+
+        assert!((acknowledged..=acknowledged + 1).contains(&count), "{count} of {acknowledged}");
     }
 
     async fn wait_for_alert(&self, name: &str, alert: &str, is_active: bool) {
@@ -201,7 +245,7 @@ async fn a_burst_on_disks_of_the_advised_size_stops_no_send_and_loses_no_call() 
 
 #[tokio::test]
 async fn a_node_whose_syncs_hang_leaves_the_sets_and_returns_when_they_work() {
-    let disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    let disks = DiskRing::start_without_sync(&NODES, ADVISED_BYTES).await;
     disks.set_fault("w3", "stalled-file-sync", true);
     disks.send_from_16_keys(16).await;
 
@@ -222,7 +266,7 @@ async fn a_node_whose_syncs_hang_leaves_the_sets_and_returns_when_they_work() {
 
 #[tokio::test]
 async fn no_other_node_may_be_stopped_while_a_disk_is_full() {
-    let disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    let disks = DiskRing::start_without_sync(&NODES, ADVISED_BYTES).await;
     disks.disks["w3"].fill();
     disks.write_large_states(1, "first").await;
     disks.wait_for_alert("w3", "keep-failing", true).await;
@@ -240,7 +284,7 @@ async fn no_other_node_may_be_stopped_while_a_disk_is_full() {
 
 #[tokio::test]
 async fn a_full_disk_keeps_its_logs_and_is_complete_again_once_it_has_space() {
-    let mut disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    let mut disks = DiskRing::start_without_sync(&["w1"], ADVISED_BYTES).await;
     let read_logs = |disks: &DiskRing| {
         let mut lengths = files_in(&disks.data_dir("w1"), |path| Ok(path.metadata()?.len()));
         lengths.retain(|name, _| name.ends_with(".log"));
@@ -271,7 +315,7 @@ async fn a_full_disk_keeps_its_logs_and_is_complete_again_once_it_has_space() {
 
 #[tokio::test]
 async fn a_paused_log_is_not_resumed_until_a_snapshot_would_fit() {
-    let disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    let disks = DiskRing::start_without_sync(&["w1"], ADVISED_BYTES).await;
     disks.write_large_states(1, "first").await;
 
     disks.disks["w1"].fill();
@@ -287,7 +331,7 @@ async fn a_paused_log_is_not_resumed_until_a_snapshot_would_fit() {
 
 #[tokio::test]
 async fn files_of_an_unfinished_repair_restore_every_call_from_before_the_disk_was_full() {
-    let mut disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    let mut disks = DiskRing::start_without_sync(&["w1"], ADVISED_BYTES).await;
     let data_dir = disks.data_dir("w1");
     disks.write_large_states(1, "first").await;
     disks.ring.add("w1", "counter", 1).await;
@@ -349,4 +393,110 @@ async fn a_backup_that_is_moved_into_the_place_of_the_directory_is_moved_aside_w
 
     disks.crash_and_restart_all().await;
     disks.assert_large_states("new").await;
+}
+
+#[tokio::test]
+async fn a_call_is_acknowledged_only_once_it_is_synced() {
+    let disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    disks.set_fault("w1", "stalled-file-sync", true);
+
+    let answer = disks.ring.call("w1", "add", &json!({ "key": "counter", "by": 1 })).await;
+    assert_ne!(answer.status, 200, "{}", answer.text());
+
+    disks.set_fault("w1", "stalled-file-sync", false);
+    disks.assert_count(0).await;
+}
+
+async fn assert_return_from_full_disks(nodes: &[&'static str], stop: Signal) {
+    /// Longer than the last second of a power failure, which files may always lack.
+    const FULL_FOR: Duration = Duration::from_secs(8);
+
+    let mut disks = DiskRing::start(nodes, ADVISED_BYTES).await;
+    disks.write_large_states(1, "first").await;
+
+    let acknowledged = disks.count_until_full().await;
+    tokio::time::sleep(FULL_FOR).await;
+
+    let stopped = Vec::from_iter(nodes.iter().map(|name| disks.ring.cluster.take(name)));
+    stopped.iter().for_each(|node| node.signal(stop));
+    join_all(stopped.iter().map(|node| node.wait_exit(LIMIT))).await;
+
+    // A supervisor restarts the nodes in vain.
+    let restarted = Vec::from_iter(nodes.iter().map(|name| NodeProcess::spawn_command(name, disks.command(name))));
+    assert_eq!(join_all(restarted.iter().map(|node| node.wait_exit(LIMIT))).await, vec![Some(9); nodes.len()]);
+
+    disks.disks.values().for_each(SmallDisk::free);
+    disks.spawn_all().await;
+
+    disks.assert_count(acknowledged).await;
+    disks.assert_large_states("first").await;
+}
+
+#[tokio::test]
+async fn one_node_that_was_killed_on_a_full_disk_returns_with_every_call() {
+    assert_return_from_full_disks(&["w1"], Signal::KILL).await;
+}
+
+#[tokio::test]
+async fn one_node_that_was_drained_on_a_full_disk_returns_with_every_call() {
+    assert_return_from_full_disks(&["w1"], Signal::TERM).await;
+}
+
+#[tokio::test]
+async fn three_nodes_that_were_killed_on_full_disks_return_with_every_call() {
+    assert_return_from_full_disks(&NODES, Signal::KILL).await;
+}
+
+#[tokio::test]
+async fn three_nodes_that_were_drained_on_full_disks_return_with_every_call() {
+    assert_return_from_full_disks(&NODES, Signal::TERM).await;
+}
+
+#[tokio::test]
+async fn a_node_that_crashes_while_it_repairs_its_files_returns_with_every_call() {
+    let mut disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    disks.write_large_states(1, "first").await;
+    let acknowledged = disks.count_until_full().await;
+
+    let log_count = disks.log_count("w1");
+    disks.set_fault("w1", "failing-snapshot", true);
+    disks.disks["w1"].free();
+    until("the log is resumed", || disks.log_count("w1") > log_count).await;
+
+    disks.crash_all();
+    disks.set_fault("w1", "failing-snapshot", false);
+    disks.spawn_all().await;
+    disks.assert_count(acknowledged).await;
+
+    let count = disks.ring.add("w1", "counter", 100).await;
+    disks.crash_and_restart_all().await;
+    disks.assert_count(count).await;
+    disks.assert_large_states("first").await;
+}
+
+/// `w3` is away, and the other two crash. Only `w1` can use its files again.
+async fn assert_no_operator_is_needed(break_disk: impl FnOnce(&DiskRing)) {
+    let mut disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    disks.ring.cluster.take("w3").drain(LIMIT).await;
+    let acknowledged = disks.ring.add("w1", "counter", 7).await;
+
+    break_disk(&disks);
+
+    let crashed = ["w1", "w2"].map(|name| disks.ring.cluster.take(name));
+    crashed.iter().for_each(|node| node.signal(Signal::KILL));
+    crashed.iter().for_each(NodeProcess::kill9);
+
+    disks.spawn_all_without_waiting();
+    disks.ring.node("w1").wait_ready(LIMIT).await;
+    disks.assert_count(acknowledged).await;
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_start_on_its_full_disk_is_not_waited_for() {
+    assert_no_operator_is_needed(|disks| disks.disks["w2"].fill()).await;
+}
+
+#[tokio::test]
+async fn a_node_whose_disk_hangs_at_its_start_is_not_waited_for() {
+    assert_no_operator_is_needed(|disks| disks.set_fault("w2", "stalled-file-sync", true)).await;
 }

@@ -50,7 +50,7 @@ fn counters(go_worker: &str) -> [(&'static str, &str); 5] {
 fn spawn_rust_counter(ring: &mut StatefulRing) {
     let program = crate::common::cli::example("stateful");
     let mut command = Command::new(program);
-    command.args([&ring.billing.url, "rust"]);
+    command.args([&ring.billing.url, "rust"]).current_dir(ring.folder_of("rust"));
 
     ring.cluster.spawn_command("rust", command);
 }

@@ -74,8 +74,13 @@ impl StatefulRing {
         folder
     }
 
-    /// `worker` is a line of shell.
+    /// A node that has a data directory only if `flags` names one. `worker` is a line of shell.
     pub fn command(&self, name: &str, flags: &str, worker: &str) -> Command {
+        self.durable_command(name, &format!("--temporary {flags}"), worker)
+    }
+
+    /// A node with the default data directory. Give it another working directory.
+    pub fn durable_command(&self, name: &str, flags: &str, worker: &str) -> Command {
         let port = free_ports(1)[0];
         let clients = root().join("target/clients");
 

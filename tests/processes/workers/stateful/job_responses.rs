@@ -1,6 +1,6 @@
 //! Responses to jobs that are empty, too large, stalled or never begun.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
 use crate::workers::fixture::LIMIT;

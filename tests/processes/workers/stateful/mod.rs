@@ -5,6 +5,7 @@ mod backup;
 mod batches;
 mod capacity;
 mod contract;
+mod defaults;
 #[cfg(target_os = "linux")]
 mod disks;
 mod examples;

@@ -34,6 +34,7 @@ impl DurableRing {
         }
 
         durable.ring.settled().await;
+        durable.ring.billing.wait_for_line("status", "consistency quorum").await;
         durable
     }
 
@@ -42,7 +43,7 @@ impl DurableRing {
     }
 
     fn command(&self, name: &str) -> Command {
-        let common = "--partitions 8 --consistency quorum --worker-timeout 20s";
+        let common = "--partitions 8 --worker-timeout 20s";
         let flags = format!("{common} --data-dir {} {}", self.data_dir(name).display(), self.flags);
 
         self.ring.command(name, &flags, SCRIPTED)
@@ -116,7 +117,7 @@ fn take_volume_snapshot(node: &NodeProcess, data_dir: &Path, snapshot: &Path) {
 
 /// All nodes have crashed after two increments, and the volume of `w1` has been restored to a snapshot between them.
 async fn after_crash_with_old_volume() -> DurableRing {
-    let mut durable = DurableRing::start("--sync").await;
+    let mut durable = DurableRing::start("").await;
     let data_dir = durable.data_dir("w1");
     let snapshot = data_dir.with_extension("snapshot");
     durable.increment(KEYS, "before-the-snapshot").await;
@@ -133,7 +134,7 @@ async fn after_crash_with_old_volume() -> DurableRing {
 
 #[tokio::test]
 async fn the_ring_recovers_from_two_crashed_nodes_after_the_last_one_has_lost_its_disk() {
-    let mut durable = DurableRing::start("--sync").await;
+    let mut durable = DurableRing::start("").await;
     durable.increment(KEYS, "first").await;
 
     durable.crash(&["w2", "w3"]);
@@ -170,7 +171,7 @@ async fn a_node_that_returns_first_with_a_recent_snapshot_of_its_volume_undoes_n
 
 #[tokio::test]
 async fn nodes_that_each_start_when_the_previous_one_is_ready_recover_all_calls() {
-    let mut durable = DurableRing::start("--sync").await;
+    let mut durable = DurableRing::start("").await;
     durable.increment(KEYS, "first").await;
     durable.crash(&NODES);
 
@@ -184,7 +185,7 @@ async fn nodes_that_each_start_when_the_previous_one_is_ready_recover_all_calls(
 
 #[tokio::test]
 async fn the_only_node_that_returns_waits_until_the_operator_forgets_another() {
-    let mut durable = DurableRing::start("--sync").await;
+    let mut durable = DurableRing::start("").await;
     durable.increment(KEYS, "first").await;
     durable.crash(&NODES);
 
@@ -196,26 +197,48 @@ async fn the_only_node_that_returns_waits_until_the_operator_forgets_another() {
     assert!(partitions.as_array().unwrap().iter().all(|partition| partition["served"] == false), "{status}");
     durable.assert_rejects_calls().await;
 
+    let alerts = billing.wait_for_output("alerts --check", &["partitions-unavailable is active", "w2, w3"]).await;
+    assert!(!alerts.contains("--copy-rate"), "{alerts}");
+
     billing.run("forget w2", 0).await;
-    durable.wait_until_alone().await;
-
-    let status = billing.wait_for_output("status", &["partitions"]).await;
-    assert!(!status.contains("nats-ring forget"), "{status}");
-
     durable.spawn("w4");
     durable.assert_counts(1).await;
+
+    let status = durable.ring.billing.wait_for_output("status", &["partitions"]).await;
+    assert!(!status.contains("nats-ring forget"), "{status}");
+}
+
+#[tokio::test]
+async fn forgetting_one_node_does_not_make_a_lone_node_trust_its_old_files() {
+    /// Longer than a takeover takes.
+    const HEAD_START: Duration = Duration::from_secs(5);
+
+    let mut durable = after_crash_with_old_volume().await;
+
+    durable.spawn("w1").wait_ready(LIMIT).await;
+    durable.ring.billing.wait_for_output("status", &["nats-ring forget w2"]).await;
+    durable.ring.billing.run("forget w2", 0).await;
+    tokio::time::sleep(HEAD_START).await;
+
+    durable.spawn("w3");
+    durable.assert_counts(2).await;
 }
 
 #[tokio::test]
 async fn a_node_that_returns_after_the_operator_has_ended_the_wait_keeps_its_later_writes() {
-    let cases = [("forget w2", &["w3"][..]), ("forget w2", &["w2", "w3"]), ("consistency eventual", &["w3"])];
+    let forget_both = &["forget w2", "forget w3"][..];
+    let cases = [(forget_both, &["w3"][..]), (forget_both, &["w2", "w3"]), (&["consistency eventual"], &["w3"])];
 
-    for (command, returning) in cases {
+    for (commands, returning) in cases {
         let mut durable = after_crash_with_old_volume().await;
 
         durable.spawn("w1").wait_ready(LIMIT).await;
         durable.ring.billing.wait_for_output("status", &["nats-ring forget w"]).await;
-        durable.ring.billing.run(command, 0).await;
+
+        for command in commands {
+            durable.ring.billing.run(command, 0).await;
+        }
+
         durable.wait_until_alone().await;
 
         for name in returning {
@@ -228,7 +251,7 @@ async fn a_node_that_returns_after_the_operator_has_ended_the_wait_keeps_its_lat
 
 #[tokio::test]
 async fn nodes_that_have_run_without_their_volumes_resume_from_them() {
-    let mut durable = DurableRing::start("--sync").await;
+    let mut durable = DurableRing::start("").await;
     durable.increment(KEYS, "first").await;
     durable.crash(&NODES);
 
@@ -256,7 +279,7 @@ async fn nodes_that_have_run_without_their_volumes_resume_from_them() {
 
 #[tokio::test]
 async fn the_only_current_files_are_used_after_metadata_loss_once_the_other_replica_is_forgotten() {
-    let mut durable = DurableRing::start("--sync").await;
+    let mut durable = DurableRing::start("").await;
     durable.increment(KEYS, "with-three-nodes").await;
 
     durable.ring.cluster.take("w3").drain(LIMIT).await;

@@ -51,7 +51,7 @@ fn remove_files(data_dir: &Path, prefix: &str) {
 }
 
 #[tokio::test]
-async fn an_alert_names_the_files_of_a_former_name_and_its_advice_restores_their_state() {
+async fn a_renamed_node_starts_no_empty_ring_beside_its_files_and_joins_once_they_are_loaded() {
     let mut ring = StatefulRing::new().await;
     let volume = ring.folder_of("volume");
 
@@ -61,28 +61,16 @@ async fn an_alert_names_the_files_of_a_former_name_and_its_advice_restores_their
     ring.cluster.take("old-host").kill9();
     stop_and_empty_the_store(&mut ring).await;
 
-    ring.spawn("new-host", &flags(&volume), SCRIPTED);
-    ring.settled().await;
-    assert_eq!(ring.add("new-host", "a", 1).await, 1);
+    let impatient = ring.command("new-host", &format!("{} --wait 5s", flags(&volume)), SCRIPTED);
+    let node = NodeProcess::spawn_command("new-host", impatient);
+    assert_eq!(node.wait_exit(LIMIT).await, Some(7), "{}", node.log());
+    assert!(node.log().contains("start that node (--node old-host)"), "{}", node.log());
 
-    let alert = wait_for_alert(ring.node("new-host"), "--node old-host would load").await;
-    let files = volume.join("billing.old-host.*");
-    let advice = "stop all nodes, delete the ring's bucket, and start the nodes under their former names";
-    assert!(alert["detail"].as_str().unwrap().ends_with(files.to_str().unwrap()), "{alert}");
-    assert!(alert["hint"].as_str().unwrap().contains(advice), "{alert}");
-    ring.billing.wait_for_line("status", "--node old-host would load").await;
-
-    stop_and_empty_the_store(&mut ring).await;
+    ring.spawn("new-host", &flags(&volume), SCRIPTED).wait_log("waiting for another node", LIMIT).await;
     ring.spawn("old-host", &flags(&volume), SCRIPTED);
     ring.settled().await;
-    assert_eq!(ring.add("old-host", "a", 1).await, 601);
 
-    // The ring in between has acknowledged a call too.
-    let node = ring.node("old-host");
-    wait_for_alert(node, "--node new-host would load").await;
-
-    remove_files(&volume, "billing.new-host.");
-    eventually(LIMIT, "the alert ends", || async { unused_files(node).await.map_or(Ok(()), Err) }).await;
+    assert_eq!(ring.add("new-host", "a", 1).await, 601);
 }
 
 #[tokio::test]
@@ -95,13 +83,15 @@ async fn the_files_of_stopped_members_running_nodes_and_other_rings_raise_no_ale
     ring.cluster.take("stopped").drain(LIMIT).await;
 
     let mut elsewhere = StatefulRing::new().await;
-    elsewhere.spawn("running", &flags, SCRIPTED).wait_ready(LIMIT).await;
+    elsewhere.spawn("founder", "--partitions 2 --worker-timeout 20s", SCRIPTED).wait_ready(LIMIT).await;
 
     for name in ["w1", "w2", "removed"] {
         ring.spawn(name, &flags, SCRIPTED);
     }
 
     ring.settled().await;
+    elsewhere.spawn("running", &flags, SCRIPTED).wait_ready(LIMIT).await;
+
     ring.add("w1", "a", 600).await;
     ring.cluster.take("removed").drain(LIMIT).await;
     stop_and_empty_the_store(&mut ring).await;
@@ -116,4 +106,7 @@ async fn the_files_of_stopped_members_running_nodes_and_other_rings_raise_no_ale
 
     let alert = wait_for_alert(ring.node("w1"), "--node running would load").await;
     assert!(alert["detail"].as_str().unwrap().ends_with("billing.running.*"), "{alert}");
+
+    remove_files(&ring.folder_of("shared"), "billing.running.");
+    eventually(LIMIT, "the alert ends", || async { unused_files(ring.node("w1")).await.map_or(Ok(()), Err) }).await;
 }

@@ -114,7 +114,7 @@ impl StatefulFixture {
     }
 
     fn command(&self, program: &Path, name: &str, flags: &str) -> Command {
-        let worker = format!("--worker {} --worker-timeout 20s", self.worker_url);
+        let worker = format!("--worker {} --worker-timeout 20s --temporary", self.worker_url);
         self.billing.command_of(program, &format!("sidecar --state --node {name} {worker} --publish seen.x {flags}"))
     }
 
@@ -381,6 +381,62 @@ async fn a_rolling_upgrade_and_rollback_keeps_exact_totals() {
     for key in 0..KEYS {
         wait_for_state(&nodes[0], &format!("calls-{key}"), json!(rounds.get())).await;
     }
+}
+
+/// The upgraded nodes share the default data directory.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_ring_without_any_option_upgrades_under_load_and_ends_up_safe() {
+    const NAMES: [&str; 3] = ["w1", "w2", "w3"];
+
+    let fixture = StatefulFixture::new().await;
+    let spawn = |program: &Path, name: &str| {
+        let flags = format!("--worker {} --worker-timeout 20s --partitions 4 --lease 10s", fixture.worker_url);
+        let mut command = fixture.billing.command_of(program, &format!("sidecar --state --node {name} {flags}"));
+        command.current_dir(fixture.folder.path());
+
+        NodeProcess::spawn_command(name, command)
+    };
+
+    let mut nodes = NAMES.map(|name| spawn(&previous_program(), name));
+    settled(&nodes.each_ref()).await;
+
+    let rounds = Cell::new(0_u64);
+    let is_done = Cell::new(false);
+
+    let add_to_all = async || {
+        let id = format!("round-{}", rounds.get());
+        let keys = Vec::from_iter((0..KEYS).map(|key| format!("calls-{key}")));
+
+        assert_eq!(join_all(keys.iter().map(|key| fixture.add(key, &id))).await, [rounds.get() + 1; KEYS]);
+        rounds.set(rounds.get() + 1);
+    };
+
+    let load = async {
+        while !is_done.get() {
+            add_to_all().await;
+        }
+    };
+
+    let steps = async {
+        for (index, name) in NAMES.into_iter().enumerate() {
+            wait_for_more(&rounds).await;
+            fixture.billing.wait_for_line("status", "consistency eventual, on-loss accept").await;
+
+            drain(&nodes[index]).await;
+            nodes[index] = spawn(Path::new(PROGRAM), name);
+            settled(&nodes.each_ref()).await;
+        }
+
+        fixture.billing.wait_for_line("status", "consistency quorum, on-loss wait").await;
+        wait_for_more(&rounds).await;
+        is_done.set(true);
+    };
+
+    tokio::join!(load, steps);
+
+    nodes.iter().for_each(NodeProcess::kill9);
+    let _restarted = NAMES.map(|name| spawn(Path::new(PROGRAM), name));
+    add_to_all().await;
 }
 
 /// The release's command line cannot get this error, because none of its commands calls a handler that writes.

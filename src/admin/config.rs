@@ -81,6 +81,7 @@ impl ConfigUpdate<'_> {
             Self::Forget(node) => {
                 config.cordoned.remove(node);
                 config.pins.retain(|_, pinned| pinned != node);
+                config.succession.forget(node);
                 level::lower_without(view, config, node);
             }
             Self::Shrink(node) => level::lower_without(view, config, node),

@@ -51,6 +51,11 @@ async fn mark_as_left(bucket: &RingBucket, node: &NodeName) -> Result<bool, Admi
 
 /// The member record that marks the node as left for good, or `None` if there is nothing to change.
 fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>, AdminError> {
+    // Only its files are forgotten. The node itself is waiting to join.
+    if view.rival() == Some(node) {
+        return Ok(None);
+    }
+
     if view.live_incarnation(node).is_some() {
         return Err(AdminError::AlreadyMember { node: node.clone() });
     }

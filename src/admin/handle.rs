@@ -420,6 +420,8 @@ pub(crate) struct RingDetails {
     pub(crate) below_consistency: usize,
     /// The live ones.
     pub(crate) members: Vec<(NodeName, MemberFacts)>,
+    /// The operator's choices, if a node has returned with the files of an earlier ring.
+    pub(crate) dispute: Option<String>,
 }
 
 #[cfg(feature = "cli")]
@@ -430,8 +432,11 @@ impl Admin {
 
         let live = view.live_members().into_iter().map(|member| member.id.node);
         let with_facts = live.filter_map(|node| Some((node.clone(), view.members.get(&node)?.facts.clone())));
-        let details =
-            RingDetails { below_consistency: overview::below_consistency(&view), members: with_facts.collect() };
+        let details = RingDetails {
+            below_consistency: overview::below_consistency(&view),
+            members: with_facts.collect(),
+            dispute: view.rival().map(crate::coord::describe_dispute),
+        };
 
         Ok((overview::overview(&self.bucket.ring, &view, &observation), details))
     }

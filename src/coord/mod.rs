@@ -20,6 +20,7 @@ mod revoke;
 mod ring_config;
 mod store;
 mod stored_facts;
+mod succession;
 
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
 pub(crate) use member_facts::MemberFacts;
@@ -39,6 +40,7 @@ pub(crate) use ring_config::RingConfig;
 pub(crate) use store::AnsweringStream;
 pub use store::StoreError;
 pub(crate) use store::{CasError, Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream};
+pub(crate) use succession::{Rival, Succession, describe_dispute};
 
 pub(crate) use crate::types::OnLoss;
 

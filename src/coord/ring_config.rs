@@ -2,6 +2,7 @@
 //!
 //! Unknown fields are preserved when the record is rewritten.
 
+use super::succession::Succession;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,9 @@ pub struct RingConfig {
     /// Who has set `on_loss`, in a stateful ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     on_loss_set_by: Option<SetBy>,
+    /// Whether the files of an earlier ring may replace this one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) succession: Succession,
     /// Fields written by other versions.
     #[serde(flatten)]
     other: Map<String, Value>,
@@ -127,6 +131,12 @@ impl RingConfig {
     /// Returns the values that this version acts on, as the plan records them.
     #[must_use]
     pub fn known(&self) -> Self {
-        Self { consistency_set_by: None, on_loss_set_by: None, other: Map::new(), ..self.clone() }
+        Self {
+            consistency_set_by: None,
+            on_loss_set_by: None,
+            succession: Succession::default(),
+            other: Map::new(),
+            ..self.clone()
+        }
     }
 }

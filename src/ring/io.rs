@@ -129,6 +129,8 @@ pub(crate) enum Input {
     Facts(MemberFacts),
     /// The degraded nodes, which get no new assignments.
     Degraded(BTreeSet<NodeName>),
+    /// A partition on this node has changed, and the ring is still marked as unused.
+    FirstChange,
     /// The nodes whose write-ahead log fails. They leave the in-sync sets that can spare them.
     FailingLogs(BTreeSet<NodeName>),
     /// The nodes whose service cannot execute requests. They hand off their partitions, but keep their replicas.

@@ -115,7 +115,9 @@ impl RingSurvey {
             (overview, details) = admin.detailed_overview(CONCLUSIVE_OBSERVE_TIME).await?;
         }
 
-        let request_failures: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
+        let mut request_failures = Vec::from_iter(capturing_stream.iter().map(ToString::to_string).chain(unreachable));
+        request_failures.extend(details.dispute.map(|dispute| client.platform.add_to_commands(&dispute)));
+
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
         overview.warnings.extend_from_slice(&request_failures);
 

@@ -154,7 +154,7 @@ impl From<NodeError> for CliError {
             NodeError::Meta(MetaError::Disagrees { .. } | MetaError::OldMember { .. } | MetaError::Unreadable(_)) => {
                 Code::RingDisagrees
             }
-            NodeError::Meta(MetaError::FilesOfOtherNode { .. }) => Code::RingDisagrees,
+            NodeError::Meta(MetaError::FilesOfOtherNode { .. } | MetaError::TwoRings { .. }) => Code::RingDisagrees,
             NodeError::Meta(MetaError::Store(_) | MetaError::Refused(_)) => Code::Nats,
             NodeError::NameLive { .. } => Code::NameLive,
             NodeError::DrainIncomplete => Code::DrainIncomplete,

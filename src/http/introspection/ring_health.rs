@@ -59,7 +59,8 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
     let is_outside = !serving.contains(&&status.node);
     let faults = alerts.iter().filter(|alert| alert.is_active() && alert.name == AlertKind::NetworkFault.name());
     let own_fault = faults.filter(|alert| is_outside && alert.node.as_ref() == Some(&status.node));
-    let request_failures = own_fault.map(|alert| format!("{}: {}", status.node, alert.detail)).collect();
+    let mut request_failures = Vec::from_iter(own_fault.map(|alert| format!("{}: {}", status.node, alert.detail)));
+    request_failures.extend(ring.and_then(Ring::describe_dispute));
 
     let evidence = HealthEvidence {
         partitions: status.partitions.len(),

@@ -332,6 +332,7 @@ impl NodeRunner {
             shape: shape.clone(),
             config: carried.backup.config.clone(),
             members: carried.previous_membership.as_ref().map_or(0, |membership| membership.members.len()),
+            saved_nodes: Vec::new(),
             last_renewal: Some(carried.last_renewal),
             longest_lease: self.view.borrow().longest_lease(),
         };

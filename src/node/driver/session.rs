@@ -660,6 +660,17 @@ impl SessionLoop {
             wal,
         );
         replicas.prune_restored(&self.machine.lock());
+
+        if self.machine.lock().is_unused() {
+            let replicas = Arc::clone(&replicas);
+            let inputs = self.inputs.clone();
+
+            self.supervisor.spawn(async move {
+                replicas.facts().first_change().await;
+                let _ = inputs.send(Input::FirstChange).await;
+            });
+        }
+
         if let Some((wal, checkpoint_interval)) = session.wal.clone() {
             let replicas = Arc::clone(&replicas);
             let parts = Arc::clone(parts);

@@ -505,7 +505,7 @@ async fn reannounce(ring: WeakRing) {
 }
 
 /// Retries `start` until `deadline` while the bucket is unreadable, as it is for some seconds during a leader election,
-/// or while another node is to create the ring.
+/// or while the node waits for another node or for an operator.
 async fn retry_until<T, F>(deadline: Instant, start: impl Fn() -> F) -> Result<T, NodeError>
 where
     F: Future<Output = Result<T, NodeError>>,
@@ -514,9 +514,11 @@ where
 
     loop {
         match start().await {
-            Err(error @ NodeError::Meta(MetaError::FilesOfOtherNode { .. })) if !has_passed(deadline) => {
+            Err(error @ NodeError::Meta(MetaError::FilesOfOtherNode { .. } | MetaError::TwoRings { .. }))
+                if !has_passed(deadline) =>
+            {
                 if !std::mem::replace(&mut has_explained, true) {
-                    tracing::warn!("waiting for another node to start the ring: {error}");
+                    tracing::warn!("waiting to join the ring: {error}");
                 }
             }
             Err(NodeError::Meta(MetaError::Store(reason))) if !has_passed(deadline) => {

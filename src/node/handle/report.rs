@@ -145,6 +145,14 @@ impl Ring {
         is_outside && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now())
     }
 
+    /// Describes the operator's choices, if a node has returned with the files of an earlier ring.
+    #[cfg(feature = "http")]
+    pub(crate) fn describe_dispute(&self) -> Option<String> {
+        let dispute = self.shared_machine()?.lock().describe_dispute()?;
+
+        Some(self.ring_name().add_to_commands(&dispute))
+    }
+
     /// Describes the initial sync while it is incomplete.
     fn initial_sync_reason(&self) -> Option<String> {
         let view = self.inner.view.borrow().clone();

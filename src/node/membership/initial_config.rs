@@ -25,6 +25,7 @@ fn config_from(parts: &NodeParts) -> RingConfig {
     if has_state(parts) {
         consistency.into_iter().for_each(|level| config.choose_consistency(level));
         on_loss.into_iter().for_each(|policy| config.choose_on_loss(policy));
+        config.succession.is_unused = parts.returning.keep.is_some();
     }
 
     config

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use super::{identity, initial_config, replaced_ring};
+use super::{identity, initial_config, replaced_ring, rivalry};
 use crate::coord::{
     CasError, Key, Lease, LeaseState, Meta, OLDEST_PEER_RELEASE, Position, ReadMetaError, Record, Revision, RingConfig,
-    StoreIdentity, WatchScope, read_leases, read_meta, read_records,
+    StoreIdentity, Succession, WatchScope, describe_dispute, read_leases, read_meta, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, last_ring, other_node_with_files};
@@ -87,6 +87,12 @@ pub enum MetaError {
         /// The name with the most data.
         node: NodeName,
     },
+    /// A new ring has acknowledged calls, and a node has returned with the state of an earlier one.
+    #[error("the ring serves nothing until you choose: {}", describe_dispute(node))]
+    TwoRings {
+        /// The first node that has returned.
+        node: NodeName,
+    },
     /// This release cannot read the ring's `meta` record.
     #[error("{0}")]
     Unreadable(String),
@@ -120,6 +126,8 @@ pub(in crate::node) struct KnownRing {
     pub(in crate::node) config: Option<RingConfig>,
     /// Number of members that the ring had. Zero if this record came from a previous process's files.
     pub(in crate::node) members: usize,
+    /// The names in its saved in-sync sets. Empty unless this record came from a previous process's files.
+    pub(in crate::node) saved_nodes: Vec<NodeName>,
     /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
     pub(in crate::node) last_renewal: Option<Time>,
     /// The longest lease among the ring's nodes.
@@ -140,6 +148,7 @@ pub(in crate::node) async fn agree_at_startup(
         shape: check_settings(parts, &ring_file.meta)?,
         config,
         members: 0,
+        saved_nodes: ring_file.backup.in_sync_nodes().map(|id| id.node.clone()).collect(),
         last_renewal: None,
         longest_lease: ring_file.backup.longest_lease(),
     };
@@ -300,7 +309,7 @@ async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Re
     }
 
     let Some(last_renewal) = known.last_renewal else {
-        return should_restore_from_files(parts, &known.shape, meta).await;
+        return should_restore_from_files(parts, known, meta).await;
     };
 
     let offline_for = parts.clock.now().since(last_renewal);
@@ -313,13 +322,39 @@ async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Re
 }
 
 /// The same decision for a ring known only from files. Files can be of any age, so they replace only a ring that has
-/// just started.
-async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &Meta) -> Result<bool, MetaError> {
-    if meta.nonce == known.nonce {
-        return Ok(meta.generation < known.generation);
+/// just started, or a new stateful ring on the same nodes.
+async fn should_restore_from_files(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
+    if meta.nonce == known.shape.nonce {
+        return Ok(meta.generation < known.shape.generation);
     }
 
     check_settings(parts, meta)?;
+    let is_young = has_just_started(parts).await?;
+
+    if meta.exclusive_kind.is_none() || !Succession::applies_in(meta.generation) {
+        return Ok(is_young);
+    }
+
+    let was_unused = known.config.as_ref().is_some_and(|config| config.succession.is_unused);
+    if was_unused && Succession::applies_in(known.shape.generation) {
+        return Ok(false);
+    }
+
+    if !is_young && !has_lease_of_any(parts, &known.saved_nodes).await? {
+        return Ok(false);
+    }
+
+    rivalry::contest(parts, known.shape.nonce).await
+}
+
+async fn has_lease_of_any(parts: &NodeParts, nodes: &[NodeName]) -> Result<bool, MetaError> {
+    let leases = read_records(&*parts.store, WatchScope::AllLeases).await?;
+
+    Ok(leases.iter().any(|update| matches!(&update.key, Key::Lease(node) if nodes.contains(node))))
+}
+
+/// Whether the ring in the store has run for less than 11 leases.
+async fn has_just_started(parts: &NodeParts) -> Result<bool, MetaError> {
     let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;
 
     // `held_since(0)` is the lease's age. A founder is a node in its first incarnation.

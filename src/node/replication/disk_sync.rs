@@ -95,6 +95,7 @@ impl DurableLog {
 
     pub(super) fn record_logged(&self, sequence: u64) {
         self.logged_sequence.store(sequence, Ordering::Release);
+        self.syncs.facts.record_change();
     }
 
     /// Records a change that is in no log, and so can never become durable.
@@ -129,6 +130,11 @@ impl DurableLog {
 
     /// Waits until every member has confirmed `version`, which must be committed.
     pub(super) async fn confirmed(self: &Arc<Self>, version: Version) {
+        // A read of an untouched partition must not mark the ring.
+        if self.logged_sequence.load(Ordering::Acquire) > 0 {
+            self.syncs.facts.wait_until_used().await;
+        }
+
         loop {
             // Created before the check, so that a confirmation just after it is not missed.
             let changed = self.changed.notified();

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::ring::Machine;
 use crate::types::{Consistency, NodeId};
@@ -28,6 +29,10 @@ pub(in crate::node) struct RingFacts {
     /// Whether this incarnation has completed its initial sync. Never cleared, so that the failure of a peer cannot
     /// make the remaining nodes unready.
     is_synced: AtomicBool,
+    /// Whether the ring must be marked as used before it acknowledges a change.
+    is_unused: AtomicBool,
+    first_change: Notify,
+    marked_as_used: Notify,
 }
 
 impl RingFacts {
@@ -35,6 +40,11 @@ impl RingFacts {
         // Checked here too, so that readiness does not depend on when it is probed.
         self.check_initial_sync(machine);
         self.refresh_majority(machine);
+
+        let is_unused = machine.is_unused();
+        if self.is_unused.swap(is_unused, Ordering::AcqRel) && !is_unused {
+            self.marked_as_used.notify_waiters();
+        }
 
         let membership = machine.membership_version();
         if self.membership_version.swap(membership, Ordering::Relaxed) != membership {
@@ -60,6 +70,27 @@ impl RingFacts {
     fn refresh_majority(&self, machine: &Machine) {
         let majority = Consistency::Quorum.replicas_needed(machine.config().factor().get());
         self.majority.store(majority, Ordering::Relaxed);
+    }
+
+    /// Has an unused ring marked as used.
+    pub(super) fn record_change(&self) {
+        if self.is_unused.load(Ordering::Acquire) {
+            self.first_change.notify_one();
+        }
+    }
+
+    /// Completes once a partition has changed in an unused ring.
+    pub(in crate::node) async fn first_change(&self) {
+        self.first_change.notified().await;
+    }
+
+    /// Waits until no earlier ring can replace this one unasked.
+    pub(super) async fn wait_until_used(&self) {
+        let marked = self.marked_as_used.notified();
+
+        if self.is_unused.load(Ordering::Acquire) {
+            marked.await;
+        }
     }
 
     pub(super) fn is_live(&self, node: &NodeId) -> bool {

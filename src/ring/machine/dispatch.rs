@@ -7,6 +7,7 @@ use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
 use super::partition::{self, followers, grace, handoff, hooks, recovery, refill, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
+use super::succession;
 use crate::coord::{CasError, Key, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::failure::StepFailure;
@@ -111,6 +112,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::Withdraw(reason) => shutdown::withdraw(state, reason),
         Input::Facts(facts) => state.identity.facts = facts,
         Input::Degraded(nodes) => planning::set_degraded(state, nodes),
+        Input::FirstChange => state.coordination.has_changes = true,
         Input::FailingLogs(nodes) => replica_set::set_failing_logs(state, nodes),
         Input::UnableToServe(nodes) => planning::set_unable_to_serve(state, nodes),
         Input::StoreRevision(revision) => state.store_revision = state.store_revision.max(revision),
@@ -183,6 +185,7 @@ fn awaits_successors(state: &MachineState) -> bool {
 
 fn config_changed(state: &mut MachineState) {
     coordinator::safe_defaults::config_changed(state);
+    succession::config_changed(state);
 
     let config = state.view.config_in_force();
     state.emit(match state.view.config_error() {
@@ -222,6 +225,7 @@ fn advance(state: &mut MachineState) {
     }
 
     coordinator::advance(state);
+    succession::advance(state);
     records::announce(state);
     touch_affected(state);
     state.slots.touch_due(state.now);

@@ -29,6 +29,7 @@ mod pacing;
 mod partition;
 mod queries;
 mod state;
+mod succession;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "guard-switches")]

@@ -9,6 +9,8 @@ use super::generation::fencing;
 use super::initial_sync;
 use super::partition::{grace, refill, successor, takeover};
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
+use super::succession;
+use crate::coord::describe_dispute;
 use crate::coord::{Claim, ClaimState, LeaseState, Member, MemberState, PlanRecord, Revision, RingConfig, WatchScope};
 use crate::ring::io::RefillRequest;
 use crate::ring::lease::OwnLease;
@@ -219,9 +221,23 @@ impl Machine {
         if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
     }
 
+    /// Whether the ring must be marked as used before it acknowledges a change.
+    pub(crate) fn is_unused(&self) -> bool {
+        succession::is_unused(&self.state)
+    }
+
+    /// Describes the operator's choices, if a node has returned with the files of an earlier ring.
+    pub(crate) fn describe_dispute(&self) -> Option<String> {
+        succession::rival(&self.state).map(|rival| describe_dispute(&rival.node))
+    }
+
     /// Describes the partitions that serve nothing until more nodes run, if there are any.
     pub(crate) fn describe_unavailability(&self) -> Option<String> {
         let plan = self.state.current_plan().filter(|_| self.has_joined() && self.state.is_replicating())?;
+
+        if let Some(dispute) = self.describe_dispute() {
+            return Some(dispute);
+        }
 
         let waits = self.partition_waits();
         if !waits.is_empty() {

@@ -15,16 +15,25 @@ use crate::types::{Consistency, NodeId};
 
 /// A command lowers the level first, and then starts the drain. If it fails in between, the level rises again.
 const PAUSE_AFTER_LOWERING: Duration = Duration::from_secs(10);
+/// Time for the watch to deliver the result of a write.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Writes `config` if one of its defaults is due to change. The coordinator's heartbeats wake it often enough.
 pub(super) fn store_if_due(state: &mut MachineState) {
-    let coordination = &state.coordination;
-    if coordination.config_op.is_some() || state.now < coordination.config_write_at {
-        return;
+    if may_write(state)
+        && state.now >= state.coordination.raise_at
+        && let Some(config) = next_config(state)
+    {
+        write(state, config);
     }
+}
 
-    let Some(config) = next_config(state) else { return };
+pub(crate) fn may_write(state: &MachineState) -> bool {
+    state.coordination.config_op.is_none() && state.now >= state.coordination.config_write_at
+}
 
+/// Replaces the `config` that this node has last seen.
+pub(crate) fn write(state: &mut MachineState, config: RingConfig) {
     let expected = state.view.config.as_ref().map_or(Revision::NONE, |seen| seen.revision);
     let op = state.next_op();
     state.coordination.config_op = Some(op);
@@ -45,7 +54,7 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId) -> bool {
     let is_config_write = state.coordination.config_op.take_if(|pending| *pending == op).is_some();
 
     if is_config_write {
-        pause_writes(state, state.timing.beat());
+        state.coordination.config_write_at = state.now + RETRY_DELAY;
     }
 
     is_config_write
@@ -53,13 +62,8 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId) -> bool {
 
 pub(crate) fn config_changed(state: &mut MachineState) {
     if state.view.config.as_ref().is_some_and(|seen| seen.record.was_lowered()) {
-        pause_writes(state, PAUSE_AFTER_LOWERING);
+        state.coordination.raise_at = state.now + PAUSE_AFTER_LOWERING;
     }
-}
-
-fn pause_writes(state: &mut MachineState, pause: Duration) {
-    let write_at = &mut state.coordination.config_write_at;
-    *write_at = (*write_at).max(state.now + pause);
 }
 
 fn next_config(state: &MachineState) -> Option<RingConfig> {

@@ -19,6 +19,7 @@ use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Action, CopySet};
 use crate::ring::machine::pacing;
 use crate::ring::machine::state::{ClaimChange, Learner, MachineState, PartitionPhase};
+use crate::ring::machine::succession;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
 use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId};
@@ -325,8 +326,9 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
 fn requirement(state: &MachineState, partition: PartitionId) -> (usize, Consistency) {
     let set = own_set(state, partition);
 
-    // The set stays too small until the claim no longer says that other nodes have every acknowledged write.
-    if eligibility::is_outdated(state, partition, set) {
+    // The set stays too small until the claim no longer says that other nodes have every acknowledged write, and
+    // while an earlier ring may replace this one.
+    if eligibility::is_outdated(state, partition, set) || succession::rival(state).is_some() {
         return (set.len() + 1, Consistency::Strong);
     }
 

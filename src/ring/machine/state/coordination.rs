@@ -29,6 +29,10 @@ pub(crate) struct Coordination {
     pub(crate) config_op: Option<OpId>,
     /// `config` is not written before this time.
     pub(crate) config_write_at: Time,
+    /// A level that was lowered does not rise before this time.
+    pub(crate) raise_at: Time,
+    /// Whether a partition on this node has changed in a ring that was unused.
+    pub(crate) has_changes: bool,
     /// Live nodes that are not yet in the plan, and when each was first seen.
     pub(crate) joining: BTreeMap<NodeId, Time>,
     /// Members of the plan whose leases have not been seen yet, and since when.

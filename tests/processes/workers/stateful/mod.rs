@@ -19,6 +19,7 @@ mod job_frameworks;
 mod job_interruptions;
 mod job_responses;
 mod jobs;
+mod lost_bucket;
 mod message_lists;
 mod operators;
 mod recipes;

@@ -66,7 +66,7 @@ async fn a_renamed_node_starts_no_empty_ring_beside_its_files_and_joins_once_the
     assert_eq!(node.wait_exit(LIMIT).await, Some(7), "{}", node.log());
     assert!(node.log().contains("start that node (--node old-host)"), "{}", node.log());
 
-    ring.spawn("new-host", &flags(&volume), SCRIPTED).wait_log("waiting for another node", LIMIT).await;
+    ring.spawn("new-host", &flags(&volume), SCRIPTED).wait_log("waiting to join the ring", LIMIT).await;
     ring.spawn("old-host", &flags(&volume), SCRIPTED);
     ring.settled().await;
 

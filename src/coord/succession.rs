@@ -1,0 +1,55 @@
+//! The part of `config` that decides between a new stateful ring and the files of an earlier one.
+//!
+//! A node that starts without files on an empty NATS cannot tell a first start from a loss, so it creates a ring. A node
+//! that then returns with an earlier ring's files records itself as the *rival*, which stops the new ring. Its ring
+//! replaces the new one if that is still *unused*. Otherwise both have acknowledged calls, and an operator must choose.
+//! The first change and the rival both write `config` by compare-and-set, so exactly one of them comes first.
+//!
+//! All this applies only to a ring's first generation, which a replacement ends.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::types::{Generation, NodeName};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Succession {
+    /// The ring has not acknowledged a change yet.
+    pub(crate) is_unused: bool,
+    pub(crate) rival: Option<Rival>,
+    /// The IDs of the earlier rings that an operator has given up.
+    pub(crate) abandoned: BTreeSet<Uuid>,
+}
+
+/// A node with the files of an earlier ring.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Rival {
+    pub(crate) node: NodeName,
+    /// That ring's ID.
+    pub(crate) ring: Uuid,
+}
+
+impl Succession {
+    pub(crate) fn applies_in(generation: Generation) -> bool {
+        generation == Generation::new(1)
+    }
+
+    /// Gives up the rival's ring, if `node` is the rival.
+    pub(crate) fn forget(&mut self, node: &NodeName) {
+        let forgotten = self.rival.take_if(|rival| rival.node == *node);
+
+        self.abandoned.extend(forgotten.map(|rival| rival.ring));
+    }
+}
+
+/// The operator's choices. It must fit in an alert's detail.
+pub(crate) fn describe_dispute(rival: &NodeName) -> String {
+    format!(
+        "{rival} has the state of an earlier ring. To keep the new ring, run 'nats-ring forget {rival}'. To return to \
+         the earlier one, stop all nodes, delete the bucket, move the files of the new ring's nodes away, and start \
+         those nodes last"
+    )
+}

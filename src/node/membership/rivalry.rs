@@ -1,0 +1,54 @@
+//! Contests a new stateful ring on behalf of the earlier one in this node's files. `coord::succession` has the rules.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::meta::MetaError;
+use crate::coord::{CasError, Key, Record, Revision, RingConfig, Rival, WatchScope, read_records};
+use crate::node::base::NodeParts;
+
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Stops the ring in the store, and returns whether the ring `earlier` replaces it.
+///
+/// # Errors
+/// [`MetaError::TwoRings`] until an operator has chosen.
+pub(super) async fn contest(parts: &NodeParts, earlier: Uuid) -> Result<bool, MetaError> {
+    let (revision, mut config) = read_config(parts).await?;
+    let succession = config.succession.clone();
+
+    if succession.abandoned.contains(&earlier) {
+        return Ok(false);
+    }
+
+    let rival = succession.rival.clone().unwrap_or(Rival { node: parts.node.clone(), ring: earlier });
+
+    if succession.rival.is_none() {
+        config.succession.rival = Some(rival.clone());
+        write_config(parts, revision, config).await?;
+    }
+
+    if succession.is_unused { Ok(true) } else { Err(MetaError::TwoRings { node: rival.node }) }
+}
+
+async fn read_config(parts: &NodeParts) -> Result<(Revision, RingConfig), MetaError> {
+    for update in read_records(&*parts.store, WatchScope::Ring).await? {
+        if let Record::Config(config) = update.record {
+            return Ok((update.revision, config.map_err(MetaError::Unreadable)?));
+        }
+    }
+
+    Ok((Revision::NONE, RingConfig::default()))
+}
+
+/// After a conflict, the node's start is retried like any other failure of the store.
+async fn write_config(parts: &NodeParts, expected: Revision, config: RingConfig) -> Result<(), MetaError> {
+    let value = Record::Config(Ok(config)).encode();
+
+    match parts.store.cas(&Key::Config.text(), expected, value, WRITE_TIMEOUT).await {
+        Ok(_) => Ok(()),
+        Err(CasError::Refused(reason)) => Err(MetaError::Refused(reason)),
+        Err(error) => Err(MetaError::Store(error.to_string())),
+    }
+}

@@ -72,20 +72,26 @@ async fn the_commands_in_an_errors_advice_name_the_ring() {
 }
 
 #[tokio::test]
-async fn the_advice_for_unused_files_restores_the_state_after_a_start_without_the_data_directory() {
+async fn the_advice_for_unused_files_restores_the_state_of_an_old_volume() {
     let mut ring = StatefulRing::new().await;
     let data = ring.folder_of("data");
-    let without_files = format!("{PATIENT} --partitions 8");
-    let with_files = format!("{without_files} --data-dir {}", data.display());
+    let old_volume = data.with_extension("old");
+    let with_files = format!("{PATIENT} --partitions 8 --data-dir {}", data.display());
 
     ring.spawn("w1", &with_files, SCRIPTED);
     ring.settled().await;
     ring.add("w1", "a", 600).await;
     ring.cluster.take("w1").drain(LIMIT).await;
 
-    ring.spawn("w1", &without_files, SCRIPTED).wait_log("lease acquired", LIMIT).await;
-    assert_eq!(ring.call("w1", "add", &json!({ "key": "a", "by": 1 })).await.status, 503);
+    assert!(std::process::Command::new("cp").arg("-Rp").args([&data, &old_volume]).status().unwrap().success());
+
+    ring.spawn("w1", &with_files, SCRIPTED);
+    ring.settled().await;
+    ring.add("w1", "a", 50).await;
     ring.cluster.take("w1").drain(LIMIT).await;
+
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&old_volume, &data).unwrap();
 
     ring.spawn("w1", &with_files, SCRIPTED).wait_log("http listening", LIMIT).await;
     shows(ring.node("w1"), "/alerts", "replace each node's files with its unused ones").await;

@@ -227,7 +227,7 @@ sim-sends: ### simulate sends between keys, with exports and imports; SEEDS=0..1
 sim-jobs: ### simulate jobs, with exports and imports; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_JOB_SEEDS={} $(TEST_CARGO) test --locked --test sim every_job_ends -- --nocapture
 
-sim-disks: ### simulate bad disks and wrong clocks in stateful rings; SEEDS=0..1000 WITHOUT=disks,clocks
+sim-disks: ### simulate bad disks and wrong clocks in stateful rings; SEEDS=0..1000, with the defaults from 1000000; WITHOUT=disks,clocks
 	$(SEED_GROUPS) | xargs -I {} env SIM_DISK_SEEDS={} SIM_DISK_WITHOUT='$(WITHOUT)' \
 		$(TEST_CARGO) test --locked --test sim no_single_disk -- --nocapture
 
@@ -332,6 +332,7 @@ sim-short: ### run the simulation's seeds of `make checks`, which include every 
 	$(MAKE) --no-print-directory sim-sends SEEDS=6..56
 	$(MAKE) --no-print-directory sim-jobs SEEDS=6..66
 	$(MAKE) --no-print-directory sim-disks SEEDS=4..54
+	$(MAKE) --no-print-directory sim-disks SEEDS=1000000..1000020
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
 	SIM_STREAM_SEEDS=10..70 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	$(MAKE) --no-print-directory sim-streams SEEDS=1000010..1000040

@@ -518,6 +518,10 @@ guards! {
     ///
     /// Without it: a wrong clock fires timers early, and lets retried calls take effect twice.
     RebootedGivesWay = "rebooted-gives-way",
+    /// A stateful ring requires a quorum once it has the replicas for one (`ring::machine::coordinator::safe_defaults`).
+    ///
+    /// Without it: the last node acknowledges turns alone, and they are lost with its disk.
+    QuorumByDefault = "quorum-by-default",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -188,6 +188,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::SavedBeforeJoining, ByDisks),
     (Guard::FallbackBeforeSync, ByDisks),
     (Guard::RebootedGivesWay, ByDisks),
+    (Guard::QuorumByDefault, ByDisks),
 ];
 
 /// A seed that fails without the guards and passes with them.

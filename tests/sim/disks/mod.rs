@@ -2,10 +2,13 @@
 //! a `workload` through a few `episodes`, which consist of the `steps` of nodes and the faults of one node's `files`.
 //! After each episode, the ring must become whole without an operator.
 //!
+//! From seed 1,000,000 on, the ring has the default settings, and `resizing` precedes each episode.
+//!
 //! `SIM_DISK_SEEDS=a..b` selects the seeds. `SIM_DISK_WITHOUT=disks,clocks` switches off either kind of fault.
 
 mod episodes;
 mod files;
+mod resizing;
 mod steps;
 mod triggered;
 mod workload;
@@ -32,6 +35,7 @@ use crate::workers::{Storage, Verdict, WorkerRing, log, simulate};
 
 /// The seeds that run by default.
 const FEW: Range<u64> = 0..4;
+const FIRST_SEED_WITH_DEFAULTS: u64 = 1_000_000;
 const CALLERS: usize = 2;
 const NODES_MAX: usize = 5;
 /// A node checks once a second for replicas that are not on disk, and syncs its log as often.
@@ -41,18 +45,32 @@ const ATTEMPTS_MAX: usize = 30;
 const WORK_PER_SEED_MIN: Work = Work { replies: 30, sends: 5, jobs: 2, deadlines: 20 };
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
-const CAUGHT: [(Guard, u64, &str); 6] = [
+const CAUGHT: [(Guard, u64, &str); 7] = [
     (Guard::LeaverStaysEligible, 3, "the ring recovers"),
     (Guard::SecondAnswer, 6, "an acknowledged turn is never lost"),
     (Guard::UnconfirmedLeaves, 162, "an acknowledged turn is never lost"),
     (Guard::SavedBeforeJoining, 5, "the ring recovers"),
     (Guard::FallbackBeforeSync, 199, "the ring recovers"),
     (Guard::RebootedGivesWay, 11, "no deadline is early"),
+    (Guard::QuorumByDefault, FIRST_SEED_WITH_DEFAULTS, "an acknowledged turn is never lost"),
 ];
 
 type DiskRing = WorkerRing<Witnessed>;
 
-fn draw_settings(rng: &RandomSource) -> Settings {
+fn draw_settings(seed: u64) -> Settings {
+    let rng = RandomSource::seeded(!seed);
+
+    if seed >= FIRST_SEED_WITH_DEFAULTS {
+        let partitions = 1 + rng.up_to(2) as u16;
+        return Settings {
+            nodes: 1,
+            partitions,
+            replicas: Factor::DEFAULT,
+            consistency: None,
+            storage: Storage::SyncedLog,
+        };
+    }
+
     let replicas = if rng.hits(0.8) { 3 } else { 4 + rng.up_to(1) as u8 };
     let consistency = if rng.hits(0.8) { Consistency::Quorum } else { Consistency::Strong };
 
@@ -63,7 +81,7 @@ fn draw_settings(rng: &RandomSource) -> Settings {
         nodes: nodes.max(nodes_needed),
         partitions: 1 + rng.up_to(2) as u16,
         replicas: Factor::new(replicas).unwrap(),
-        consistency,
+        consistency: Some(consistency),
         storage: if rng.hits(0.5) { Storage::Log } else { Storage::SyncedLog },
     }
 }
@@ -113,7 +131,13 @@ impl DiskRing {
 async fn run_episodes(ring: &DiskRing, faults: Faults) -> Verdict {
     let mut copies = Copies::default();
 
-    for _ in 0..1 + usize::from(ring.rng.hits(0.4)) {
+    let has_defaults = ring.workload.settings.consistency.is_none();
+
+    for _ in 0..1 + usize::from(has_defaults || ring.rng.hits(0.4)) {
+        if has_defaults {
+            resizing::shrink_and_grow(ring).await?;
+        }
+
         episodes::run(ring, &mut copies, faults).await?;
     }
 
@@ -172,7 +196,7 @@ impl Outcome {
 }
 
 fn run_seed(seed: u64) -> Outcome {
-    let settings = draw_settings(&RandomSource::seeded(!seed));
+    let settings = draw_settings(seed);
     let timeline = Timeline::default();
     let mut work = Work::default();
 

@@ -35,7 +35,8 @@ pub(super) struct Settings {
     pub(super) nodes: usize,
     pub(super) partitions: u16,
     pub(super) replicas: Factor,
-    pub(super) consistency: Consistency,
+    /// `None` for the default.
+    pub(super) consistency: Option<Consistency>,
     pub(super) storage: Storage,
 }
 
@@ -272,7 +273,11 @@ impl Workload for Witnessed {
     }
 
     fn consistency(&self) -> Option<Consistency> {
-        Some(self.settings.consistency)
+        self.settings.consistency
+    }
+
+    fn has_default_level(&self) -> bool {
+        self.settings.consistency.is_none()
     }
 }
 

@@ -56,6 +56,11 @@ pub(super) trait Workload {
     fn consistency(&self) -> Option<Consistency> {
         None
     }
+
+    /// Whether no level is chosen at all, so that it follows the ring's size.
+    fn has_default_level(&self) -> bool {
+        false
+    }
 }
 
 /// Where the nodes keep their state.
@@ -115,13 +120,16 @@ impl<W: Workload> WorkerRing<W> {
         }
 
         let mut config = RingConfig::default();
-        config.consistency = if seed.is_multiple_of(2) { Consistency::Quorum } else { Consistency::Eventual };
         config.on_loss = if storage == Storage::Memory { OnLoss::Accept } else { OnLoss::Wait };
 
         let ring = builder.build();
         let workload = workload_in(&ring);
         config.replicas = workload.replicas().or(config.replicas);
-        config.choose_consistency(workload.consistency().unwrap_or(config.consistency));
+
+        if !workload.has_default_level() {
+            let of_seed = if seed.is_multiple_of(2) { Consistency::Quorum } else { Consistency::Eventual };
+            config.choose_consistency(workload.consistency().unwrap_or(of_seed));
+        }
 
         let record = Record::Config(Ok(config)).encode();
         ring.store().cas(&Key::Config.text(), Revision::NONE, record, LEASE).await.unwrap();

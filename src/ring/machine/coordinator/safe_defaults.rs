@@ -11,6 +11,7 @@ use crate::coord::{Choices, ClaimState, Key, OnLoss, PlanRecord, Record, Revisio
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
+use crate::types::guard::{Guard, holds};
 use crate::types::{Consistency, NodeId};
 
 /// A command lowers the level first, and then starts the drain. If it fails in between, the level rises again.
@@ -84,7 +85,7 @@ fn next_config(state: &MachineState) -> Option<RingConfig> {
 
     if may_rise && choices.iter().any(|choices| choices.consistency == Some(Consistency::Eventual)) {
         next.choose_consistency(Consistency::Eventual);
-    } else if may_rise && has_majorities(state, plan, current.majority()) {
+    } else if may_rise && has_majorities(state, plan, current.majority()) && holds(Guard::QuorumByDefault) {
         next.follow_size(Consistency::Quorum);
     }
 

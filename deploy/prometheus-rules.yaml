@@ -2,6 +2,14 @@
 groups:
   - name: nats-ring
     rules:
+      - alert: NatsRingPartitionsUnavailable
+        expr: "max by (job) (nats_ring_alert_active{alert=\"partitions-unavailable\"}) == 1"
+        for: 0s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Partitions reject requests until more nodes run"
+          description: "Start the stopped nodes, or follow nats-ring status"
       - alert: NatsRingClusterUnhealthy
         expr: "max by (job) (nats_ring_alert_active{alert=\"cluster-unhealthy\"}) == 1"
         for: 0s

@@ -17,8 +17,10 @@ use super::logs;
 use super::nats_server::is_free;
 use super::node::{DevNode, DevNodeState};
 use super::process::{DevNodeProcess, LaunchConfig, NodeEvent, NodeEventKind, NodeEventSender};
+use super::stream::flag_values;
 use crate::cli::common::http_client::NodeHttpClient;
-use crate::types::{BootClock, Clock, CollectByInsertion, NodeName};
+use crate::state::StateSettings;
+use crate::types::{BootClock, Clock, CollectByInsertion, NodeName, parse_duration};
 
 /// Timeout for each HTTP request that polls a node.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,7 +28,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 const EVENTS_MAX: usize = 256;
 /// Maximum number of nodes, including those that have exited. Limits the load on the machine.
 const MEMBERS_MAX: usize = 64;
-/// Time allowed at shutdown for all nodes to drain. `KILL_TIMEOUT` is the further wait for killed nodes to exit.
+/// Time allowed at shutdown for all nodes to drain, after their job grace. `KILL_TIMEOUT` is the further wait for killed
+/// nodes to exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -241,8 +244,10 @@ impl Fleet {
             let _ = self.stop(index);
         }
 
+        let timeout = DRAIN_TIMEOUT.saturating_add(self.job_grace());
+
         tokio::select! {
-            _ = tokio::time::timeout(DRAIN_TIMEOUT, self.wait_until_all_exited(&mut report)) => {}
+            _ = tokio::time::timeout(timeout, self.wait_until_all_exited(&mut report)) => {}
             _ = force_kill => {}
         }
 
@@ -253,6 +258,14 @@ impl Fleet {
         }
 
         let _ = tokio::time::timeout(KILL_TIMEOUT, self.wait_until_all_exited(&mut report)).await;
+    }
+
+    fn job_grace(&self) -> Duration {
+        let flags = &self.config.launch.flags;
+        let given = flag_values(flags, "--job-grace").pop().and_then(|text| parse_duration(text).ok());
+        let has_workers = self.config.launch.worker_command.is_some();
+
+        given.unwrap_or(if has_workers { StateSettings::default().job_grace } else { Duration::ZERO })
     }
 
     async fn wait_until_all_exited(&mut self, report: &mut impl FnMut(String)) {

@@ -1,6 +1,10 @@
 //! Planned moves wait for running jobs.
 
 use futures::future::join_all;
+use nats_ring::NodeError;
+use nats_ring::node::FullSyncLimits;
+use nats_ring::testing::TestRing;
+use nats_ring::types::Consistency;
 use serde_json::json;
 
 use super::fixture::{Fixture, MILLISECOND, SECOND, THREE};
@@ -100,13 +104,61 @@ async fn jobs_start_again_when_the_target_of_the_move_crashes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_of_all_nodes_does_not_wait() {
-    let fixture = Fixture::with_data_dir(4);
-    fixture.start(&THREE).await;
-    start_jobs(&fixture, "job").await;
+async fn a_shutdown_of_all_nodes_waits_for_a_job_that_outlasts_the_timeout_of_a_drain() {
+    let fixture = Fixture::with_data_dir(1);
+    fixture.configure(3, Consistency::Quorum).await;
+    fixture.start_with(&THREE, |service| service.job_grace(SECOND * 600)).await;
 
-    let started_at = fixture.ring.elapsed();
+    start_job(&fixture, KEY, "long", json!({"label": "long", "sleep_ms": 200_000})).await;
+    fixture.ring.advance(SECOND).await;
+
     join_all(THREE.map(async |name| fixture.ring.leave(name).await.unwrap())).await;
+    join_all(THREE.map(async |name| fixture.service().start_in(&fixture.ring, name).await.unwrap())).await;
+    fixture.ring.settled().await;
+    fixture.ring.advance(SECOND * 2).await;
 
-    assert!(fixture.ring.elapsed() - started_at < SECOND * 10);
+    assert_eq!(results_of(&fixture, KEY).await, ["long=1"]);
+    assert_eq!(fixture.handler.runs("long").len(), 1);
+}
+
+/// `a` owns the partition, and minutes pass between two chunks of its full sync to `b`.
+async fn ring_without_successor() -> Fixture {
+    let limits = FullSyncLimits { parallel: 1, bytes_per_second: 200 };
+    let fixture = Fixture::with(TestRing::builder().partitions(1).full_sync_limits(limits));
+    fixture.start(&["a"]).await;
+
+    for key in &keys()[..20] {
+        fixture.run(key, json!({"padding_bytes": 100_000})).await.unwrap();
+    }
+
+    fixture.service().start_in(&fixture.ring, "b").await.unwrap();
+    fixture.ring.advance(SECOND * 10).await;
+
+    fixture
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_that_times_out_waits_for_its_jobs_within_the_grace_and_starts_no_other() {
+    // The drain times out after 60 s, and the grace is 20 s.
+    for (job_seconds, drain_seconds) in [(1, 60), (70, 70), (200, 80)] {
+        let fixture = ring_without_successor().await;
+        start_job(&fixture, KEY, "long", json!({"label": "long", "sleep_ms": job_seconds * 1000})).await;
+        let started_at = fixture.ring.elapsed();
+
+        let drain = async {
+            assert!(matches!(fixture.ring.leave("a").await, Err(NodeError::DrainIncomplete)));
+            assert_eq!((fixture.ring.elapsed() - started_at).as_secs(), drain_seconds);
+        };
+
+        let start_late_job = async {
+            fixture.ring.advance(SECOND * 65).await;
+
+            if drain_seconds > 65 {
+                start_job(&fixture, KEY, "late", json!({"label": "late"})).await;
+            }
+        };
+
+        tokio::join!(drain, start_late_job);
+        assert!(fixture.handler.runs("late").is_empty());
+    }
 }

@@ -58,8 +58,12 @@ pub(crate) fn drain_permanently(state: &mut MachineState) {
     request_drain(state);
 }
 
-/// When a draining node gives up its lease, unless the drain makes progress first.
+/// When a drain times out, unless it makes progress first. After that, when its last grace ends.
 pub(super) fn drain_deadline(state: &MachineState) -> Option<Time> {
+    if state.last_grace_until.is_some() {
+        return state.last_grace_until;
+    }
+
     let timeout = state.timing.drain_timeout;
     let deadline = state.drain_requested_at?.max(state.drain_progress_at) + timeout;
 
@@ -76,13 +80,19 @@ pub(super) fn drain_deadline(state: &MachineState) -> Option<Time> {
 /// Leaves once this node owns nothing and has nothing in flight.
 pub(crate) fn advance_drain(state: &mut MachineState) {
     let Some(deadline) = drain_deadline(state) else { return };
+    let has_timed_out = state.now >= deadline || state.last_grace_until.is_some();
+
     match state.stage {
         Stage::Running if is_drained(state) => {
             state.stage = Stage::Lingering { since: state.now, unsubscribed: false };
             let peers = other_members(state);
             state.actions.push(Action::LetGo { peers });
         }
-        Stage::Running if state.now >= deadline => {
+        Stage::Running if has_timed_out => {
+            if grace::delays_giving_up(state) {
+                return;
+            }
+
             give_up(state, IncarnationOutcome::DrainIncomplete);
         }
         Stage::Lingering { since, unsubscribed } => {

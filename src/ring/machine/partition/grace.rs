@@ -1,9 +1,10 @@
 //! The *grace* before a planned handoff: the partition starts no jobs, and moves once its running ones have ended.
 //!
-//! The partition is served meanwhile, and takes no handoff slot, so all partitions of a node can wait at once.
+//! The partition is served meanwhile, and takes no handoff slot, so all partitions of a node can wait at once. A
+//! release without a successor has the same grace, and a drain that times out has a *last grace* for what it still owns.
 
 use crate::ring::io::{Action, OpId};
-use crate::ring::machine::state::{Grace, MachineState, PartitionSlot};
+use crate::ring::machine::state::{Grace, MachineState, PartitionPhase, PartitionSlot};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, PartitionId, Time};
 
@@ -29,6 +30,27 @@ pub(super) fn delays_handoff(state: &mut MachineState, partition: PartitionId, e
     false
 }
 
+/// Whether a drain that has timed out must wait before it gives up. Begins the last grace if necessary.
+pub(crate) fn delays_giving_up(state: &mut MachineState) -> bool {
+    let until = *state.last_grace_until.get_or_insert(state.now + state.job_grace);
+    let mut is_waiting = serves_draining_owners(state);
+
+    for partition in state.identity.partitions.ids() {
+        if let PartitionPhase::Serving { epoch, .. } = state.slot(partition).phase {
+            is_waiting |= delays_handoff(state, partition, epoch);
+        }
+    }
+
+    is_waiting && state.now < until
+}
+
+/// When all nodes stop, those that have released their partitions stay as replicas for the jobs of the others.
+fn serves_draining_owners(state: &MachineState) -> bool {
+    let all_drain = state.current_plan().is_some_and(|plan| plan.members.iter().all(|member| member.draining));
+
+    all_drain && state.slots.all_not_owned()
+}
+
 fn can_finish_jobs(state: &MachineState) -> bool {
     let node = &state.identity.node;
 
@@ -51,9 +73,9 @@ fn begin(state: &mut MachineState, partition: PartitionId, epoch: Epoch) -> Grac
     grace
 }
 
-/// Lets a partition that is not due to move start jobs again.
+/// Lets a partition that is not due to move start jobs again, unless its node is about to give up.
 pub(super) fn cancel(state: &mut MachineState, partition: PartitionId, epoch: Epoch) {
-    if current(state, partition, epoch).is_none() {
+    if current(state, partition, epoch).is_none() || state.last_grace_until.is_some() {
         return;
     }
 

@@ -39,7 +39,7 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         return grace::cancel(state, partition, epoch);
     };
 
-    if to.is_some() && grace::delays_handoff(state, partition, epoch) {
+    if grace::delays_handoff(state, partition, epoch) {
         return;
     }
 

@@ -59,6 +59,8 @@ pub(super) struct MachineState {
     pub(super) drain_progress_at: Time,
     /// How long a planned handoff waits for running jobs.
     pub(super) job_grace: Duration,
+    /// Set when the drain times out: until when it may still wait for running jobs.
+    pub(super) last_grace_until: Option<Time>,
     pub(super) leaves_permanently: bool,
     /// The nodes for whose return a drain waits if it has no other successor.
     pub(super) awaited_successors: Vec<NodeName>,
@@ -117,6 +119,7 @@ impl MachineState {
             drain_requested_at: None,
             drain_progress_at: Time::ZERO,
             job_grace: Duration::ZERO,
+            last_grace_until: None,
             leaves_permanently: false,
             awaited_successors: Vec::new(),
             failure_reason: None,

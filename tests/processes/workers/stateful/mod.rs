@@ -22,6 +22,7 @@ mod jobs;
 mod lost_bucket;
 mod message_lists;
 mod operators;
+mod planned_stops;
 mod recipes;
 mod recovery;
 mod renamed_nodes;

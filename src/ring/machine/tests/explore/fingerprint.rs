@@ -144,6 +144,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         drain_requested_at,
         // No drain times out in the model.
         drain_progress_at: _,
+        last_grace_until: _,
         // The model has no jobs.
         job_grace: _,
         leaves_permanently,

@@ -23,7 +23,8 @@ Examples:
 #[derive(Args)]
 #[command(args(setting_flags(|setting| setting.scope == SettingScope::Sidecar)), mut_args(adapt_node_flag))]
 pub(in crate::cli) struct SidecarArgs {
-    /// Start the worker with this command, and restart it when it fails. It receives PORT and SIDECAR_URL
+    /// Start the worker with this command, and restart it when it fails. It receives PORT, SIDECAR_URL and
+    /// SIDECAR_TOKEN
     #[arg(last = true, value_name = "COMMAND")]
     pub(super) command: Vec<OsString>,
     #[command(flatten)]

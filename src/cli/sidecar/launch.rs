@@ -9,7 +9,25 @@ use super::settings::SidecarConfig;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::serve::SUPERVISED_VARIABLE;
 use crate::config::Config;
+use crate::http::{Access, NamedToken, Rights, TokenRole};
 use crate::sidecar::{ProbeError, WorkerProcess};
+use crate::types::RandomSource;
+
+/// The secret with which a worker calls its sidecar. It has no `Debug`, so that it cannot be logged.
+pub(super) struct WorkerToken(String);
+
+impl WorkerToken {
+    pub(super) fn generate() -> Self {
+        Self(RandomSource::real().uuid().simple().to_string())
+    }
+
+    /// `write` is the least role that may call every operation.
+    pub(super) fn add_to(&self, access: Option<Access>) -> Option<Access> {
+        let rights = Rights { name: "worker".to_owned(), role: TokenRole::Write, prefixes: None };
+
+        Some(access?.with_own_token(NamedToken { secret: self.0.clone(), rights }))
+    }
+}
 
 /// The URL at which a worker on this machine reaches the sidecar.
 pub(super) fn own_url(mut address: SocketAddr, config: &Config) -> String {
@@ -24,11 +42,14 @@ pub(super) fn worker_process(
     sidecar: &SidecarConfig,
     words: &[OsString],
     sidecar_url: &str,
+    token: &WorkerToken,
 ) -> Result<Option<WorkerProcess>, CliError> {
     let Some((program, arguments)) = words.split_first() else { return Ok(None) };
 
     let mut command = Command::new(program);
-    command.args(arguments).env("SIDECAR_URL", sidecar_url).env_remove(SUPERVISED_VARIABLE);
+    command.args(arguments).env_remove(SUPERVISED_VARIABLE);
+    command.env("SIDECAR_URL", sidecar_url).env("SIDECAR_TOKEN", &token.0);
+
     WorkerProcess::new(command, sidecar.worker.clone())
         .map(Some)
         .map_err(|error| CliError::internal("cannot supervise the worker", error))

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::launch::{own_url, start_error, worker_process};
+use super::launch::{WorkerToken, own_url, start_error, worker_process};
 use super::settings::SidecarConfig;
 use crate::cache::Limits;
 use crate::cli::common::exit::{CliError, Code};
@@ -35,6 +35,7 @@ const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct SidecarRole {
     ring: Ring,
     supervisor: WorkerSupervisor,
+    worker_token: WorkerToken,
     metrics: Arc<Metrics>,
     /// The limit for the bodies of calls and their responses.
     body_max_bytes: usize,
@@ -62,7 +63,8 @@ impl SidecarRole {
         let passthrough = sidecar.passthrough.clone();
         let service =
             Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, passthrough, body_max_bytes));
-        let process = worker_process(&sidecar, worker_command, &own_url(address, config))?;
+        let worker_token = WorkerToken::generate();
+        let process = worker_process(&sidecar, worker_command, &own_url(address, config), &worker_token)?;
 
         let mut supervisor = WorkerSupervisor { service: Arc::clone(&service), process, start_timeout: config.wait };
 
@@ -85,7 +87,7 @@ impl SidecarRole {
         supervisor.service.worker.link.set_ring(&ring);
         ring.answer_queries(Arc::new(ServiceQueries(Arc::clone(&metrics))));
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
-        Ok(Self { ring, supervisor, metrics, body_max_bytes })
+        Ok(Self { ring, supervisor, worker_token, metrics, body_max_bytes })
     }
 }
 
@@ -102,7 +104,7 @@ impl NodeRole for SidecarRole {
         let metrics = Arc::clone(&self.metrics);
         let state = SidecarState::new(self.ring.clone(), service, metrics, self.body_max_bytes, leaving);
 
-        App::without_fast_path(sidecar_routes(state), access, browser_policy)
+        App::without_fast_path(sidecar_routes(state), self.worker_token.add_to(access), browser_policy)
     }
 
     async fn supervise(&mut self) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::launch::{own_url, start_error, worker_process};
+use super::launch::{WorkerToken, own_url, start_error, worker_process};
 use super::settings::SidecarConfig;
 use crate::cache::Limits;
 use crate::cli::common::exit::CliError;
@@ -27,6 +27,7 @@ pub(super) struct StatefulRole {
     ring: Ring,
     service: Arc<StateService>,
     supervisor: StatefulSupervisor,
+    worker_token: WorkerToken,
     metrics: Arc<Metrics>,
     /// The limit for the bodies of calls.
     body_max_bytes: usize,
@@ -56,7 +57,8 @@ impl StatefulRole {
         let worker =
             StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, passthrough.clone(), sidecar.consume.as_mut());
         let worker = Arc::new(worker);
-        let process = worker_process(&sidecar, worker_command, &own_url(address, config))?;
+        let worker_token = WorkerToken::generate();
+        let process = worker_process(&sidecar, worker_command, &own_url(address, config), &worker_token)?;
         let mut supervisor = StatefulSupervisor::new(Arc::clone(&worker), process, sidecar.worker_timeout, config.wait);
 
         tracing::info!(worker = %sidecar.worker, "waiting for the worker");
@@ -88,7 +90,7 @@ impl StatefulRole {
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
 
         let http_timeout = sidecar.calls.http_timeout;
-        Ok(Self { ring, service, supervisor, metrics, body_max_bytes, passthrough, http_timeout })
+        Ok(Self { ring, service, supervisor, worker_token, metrics, body_max_bytes, passthrough, http_timeout })
     }
 }
 
@@ -113,7 +115,7 @@ impl NodeRole for StatefulRole {
             leaving,
         );
 
-        App::without_fast_path(stateful_routes(state), access, browser_policy)
+        App::without_fast_path(stateful_routes(state), self.worker_token.add_to(access), browser_policy)
     }
 
     async fn supervise(&mut self) {

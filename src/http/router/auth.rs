@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::route_rights::RouteRights;
-use super::token_set::{TokenSet, constant_time_eq};
+use super::token_set::{NamedToken, TokenSet, constant_time_eq};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::rights::Principal;
 use crate::types::ErrorCode;
@@ -50,12 +50,19 @@ impl Login {
 pub(crate) struct Access {
     login: Option<Login>,
     tokens: Option<Arc<TokenSet>>,
+    /// Separate from `tokens`, which a reload of their file replaces.
+    own_token: Option<Arc<TokenSet>>,
 }
 
 impl Access {
     /// Returns `None` if there is nothing to present.
     pub(crate) fn new(login: Option<Login>, tokens: Option<Arc<TokenSet>>) -> Option<Self> {
-        (login.is_some() || tokens.is_some()).then_some(Self { login, tokens })
+        (login.is_some() || tokens.is_some()).then_some(Self { login, tokens, own_token: None })
+    }
+
+    /// Also accepts a token that this process has issued.
+    pub(crate) fn with_own_token(self, token: NamedToken) -> Self {
+        Self { own_token: Some(Arc::new(TokenSet::new(vec![token]))), ..self }
     }
 
     /// Whether the request has credentials with the rights for `route`. Only for routes whose handler checks none.
@@ -71,7 +78,9 @@ impl Access {
     }
 
     fn named_principal(&self, headers: &HeaderMap) -> Option<Principal> {
-        self.tokens.as_ref()?.find(credentials(headers, b"bearer")?)
+        let secret = credentials(headers, b"bearer")?;
+
+        self.tokens.iter().chain(&self.own_token).find_map(|tokens| tokens.find(secret))
     }
 
     /// The response to a request without valid credentials.

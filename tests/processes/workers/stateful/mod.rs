@@ -37,3 +37,4 @@ mod unknown_fields;
 mod wallet;
 mod watches;
 mod worker_failures;
+mod worker_token;

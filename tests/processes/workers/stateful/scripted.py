@@ -23,6 +23,8 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, Request, build_opener
 
 CONTROL = Path(os.environ["CONTROL"])
 ONE_THREAD = threading.Lock()
@@ -47,6 +49,17 @@ def with_keys(turns, results, mode):
         "unknown": [*rest, {**last, "key": "stranger"}],
         "mixed": [*rest, {"state": -1}],
     }[mode]
+
+
+def add_through_sidecar(key):
+    """Returns the reply, or the status of a failure."""
+    headers = {"Authorization": f"Bearer {os.environ.get('SIDECAR_TOKEN')}"}
+    request = Request(f"{os.environ['SIDECAR_URL']}/v1/call/add?key={key}", b'{"by":1}', headers)
+
+    try:
+        return json.load(build_opener(ProxyHandler({})).open(request, timeout=30))
+    except HTTPError as error:
+        return error.code
 
 
 def read_messages_per_turn():
@@ -122,6 +135,9 @@ class Handler(BaseHTTPRequestHandler):
 
         while "wait for" in script and not (CONTROL / script["wait for"]).exists():
             time.sleep(0.02)
+
+        if "adds to" in script:
+            return self.respond(200, json.dumps({"result": add_through_sidecar(script["adds to"])}))
 
         if "chunks" not in script:
             return self.respond(200, json.dumps({"result": {**job, "trace": self.headers["traceparent"]}}))

@@ -165,7 +165,7 @@ async def view(turn: ViewTurn) -> Json:
         "pages": conversation.pages,
         "current": next(iter(conversation.exchanges[len(finished) :]), None),
         "partial_answer": turn.jobs.get("answer", {}).get("progress", ""),
-        "cursor": ids[-1] if ids else None,
+        "cursor": ids[-1] if ids else "",
     }
 
     return {"reply": reply}

@@ -58,7 +58,7 @@ def messages(turn: Json) -> Json:
     cursor = (turn["body"] or {}).get("cursor")
 
     if cursor not in ids:
-        return {"reply": {**history, "snapshot": True, "cursor": ids[-1] if ids else None}}
+        return {"reply": {**history, "snapshot": True, "cursor": ids[-1] if ids else ""}}
 
     return {"reply": {"entries": history["entries"][ids.index(cursor) + 1 :], "cursor": ids[-1]}}
 

@@ -12,6 +12,8 @@ use crate::types::{ErrorCode, JsonText, describe_json_error, parse_json, strip_b
 /// A cursor is repeated in the ID of every event.
 const CURSOR_MAX_BYTES: usize = 256;
 const FIELD: &str = "cursor";
+const AMBIGUOUS_NULL: &str = "the reply's cursor is null, but the watcher's is not; omit the field to keep the \
+                              watcher's cursor, or reply with another value, such as \"\", to start again";
 
 /// JSON text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +41,10 @@ impl Cursor {
 
     pub(crate) fn as_str(&self) -> &str {
         &self.0
+    }
+
+    fn is_null(&self) -> bool {
+        self.as_str() == "null"
     }
 
     /// The body of a read from this cursor. `body` has passed `check_body`.
@@ -86,6 +92,12 @@ impl Continuation {
         let next = fields.get(FIELD).map(|value| Cursor::of_value(*value, "the cursor in the reply")).transpose()?;
         let has_more = fields.get("more").is_some_and(|value| value.as_str() == "true");
 
+        // A null can mean that nothing is new, or that the history has begun again. Taking it for the one would repeat
+        // entries, and for the other skip some. A watcher that does not get the reply only stays where it is.
+        if next.as_ref().is_some_and(Cursor::is_null) && !cursor.is_null() {
+            return Err(ServiceError::internal(AMBIGUOUS_NULL));
+        }
+
         Ok(Self { cursor: next.unwrap_or_else(|| cursor.clone()), has_more })
     }
 }
@@ -105,7 +117,7 @@ mod tests {
 
         for (reply, cursor, has_more) in [
             (r#"{"cursor": {"a": 1.50}, "more": true}"#, r#"{"a": 1.50}"#, true),
-            (r#"{"cursor":null,"more":"true"}"#, "null", false),
+            (r#"{"cursor":"","more":"true"}"#, r#""""#, false),
             (r#"{"entries":[{"cursor":2,"more":true}]}"#, "1", false),
             ("[2,true]", "1", false),
             ("not JSON", "1", false),
@@ -113,6 +125,14 @@ mod tests {
             let next = Continuation::after(reply.as_bytes(), &old).unwrap();
             assert_eq!((next.cursor.as_str(), next.has_more), (cursor, has_more), "{reply}");
         }
+    }
+
+    #[test]
+    fn a_null_cursor_is_accepted_only_from_a_read_that_had_none() {
+        let after = |cursor: &[u8]| Continuation::after(br#"{"cursor": null }"#, &Cursor::parse(cursor).unwrap());
+
+        assert!(after(b" null ").unwrap().cursor.is_null());
+        assert!(after(b"0").is_err());
     }
 
     proptest! {

@@ -255,6 +255,9 @@ class Handler(BaseHTTPRequestHandler):
         elif self.path == "/call/peek" and "cursor" in options:
             count = turn["state"] or 0
             reply = {"new": list(range((body["cursor"] or 0) + 1, count + 1)), "cursor": count, **body.get("and", {})}
+            if body.get("null if empty") and not reply["new"]:
+                reply["cursor"] = None
+
             return 200, json.dumps({"reply": reply})
         elif self.path == "/call/peek" and body is None:
             reply = [turn["state"], *turn.get("headers", {}).values()]

@@ -172,3 +172,17 @@ async fn a_watch_with_a_cursor_sends_only_what_is_new_and_resumes_from_the_last_
     let printed = ring.billing.run("state watch a peek --cursor 1 --count 1", 0).await;
     assert_eq!(printed.trim(), r#"{"new": [2, 3], "cursor": 3}"#);
 }
+
+#[tokio::test]
+async fn a_null_cursor_in_a_reply_fails_the_read_and_the_watcher_gets_each_entry_once() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    ring.add("w1", "a", 2).await;
+
+    let body = query(&json!({ "null if empty": true }).to_string());
+    let mut events = watch(&ring, "w1", &format!("key=a&cursor=2&body={body}"), &[]).await;
+    let first = events.take_event().await.unwrap();
+
+    ring.add("w1", "a", 1).await;
+    assert_eq!(events.take_event().await.unwrap(), "data: {\"new\": [3], \"cursor\": 3}\nid: cMw\n\n");
+    assert!(first.contains("event: failed\n") && first.contains("omit the field"), "{first}");
+}

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use super::api::handler::RawHandler;
 use super::data::rows::{MarkRow, Row};
-use super::partition::durability::{CommitRule, check_replicas, commit_wait};
+use super::partition::durability::{CommitRule, check_replicas, wait_until_logged};
 use super::partition::held::MessageTicket;
 use super::protocol::operation::InternalOperation;
 use super::service::StateService;
@@ -161,13 +161,6 @@ impl StateConsumer {
         let version = self.store.commit_rows(grant, vec![row])?;
 
         // The turns of the messages have not waited for this node's own log.
-        if let Some(logged) = grant.log().and_then(|log| log.logged()) {
-            logged.await;
-        }
-
-        match commit_wait(grant, rule, version, false) {
-            Some(committed) => committed.await,
-            None => Ok(()),
-        }
+        wait_until_logged(grant, rule, version).await
     }
 }

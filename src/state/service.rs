@@ -25,7 +25,7 @@ use super::sends::delivery;
 use super::turns::executor::TurnExecutor;
 use super::turns::stats::StateStats;
 use super::turns::transition::{TurnOutcome, UncommittedOutcome};
-use super::watch;
+use super::{turns, watch};
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
@@ -170,6 +170,7 @@ impl Service for StateService {
         for grant in grants.iter().filter(|_| reason == Release::Handoff) {
             grace::end_for_handoff(&self.executor.store, grant);
             crash_notes::record_handoff(&self.executor, grant);
+            turns::crash_notes::record_handoff(&self.executor.store, grant);
         }
 
         if reason == Release::Handoff && !self.executor.publish_rules.patterns.is_empty() {
@@ -375,12 +376,15 @@ impl PlainHeaders for StateService {
 impl MembershipHooks for StateService {
     fn facts(&self) -> ServiceFacts {
         let syncs = self.executor.commit_rule == CommitRule::Synced;
-        let state = StateFacts { quota_bytes: self.own_quota_bytes, syncs };
+        let state = StateFacts { quota_bytes: self.own_quota_bytes, syncs, reads_turn_notes: true };
 
         ServiceFacts { state: Some(state), settings_hash: self.settings_hash, ..ServiceFacts::default() }
     }
 
     fn set_peer_facts(&self, peers: &BTreeMap<NodeName, ServiceFacts>) {
+        let reads_turn_notes = |facts: &ServiceFacts| facts.state.is_some_and(|state| state.reads_turn_notes);
+        self.executor.store.allow_turn_notes(peers.values().all(reads_turn_notes));
+
         let account = &self.executor.store.account;
         let own = QuotaSetting { node: &self.node, bytes: self.own_quota_bytes };
         let peers =

@@ -108,6 +108,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::jobs::a_running_job_does_not_",
     "processes::workers::stateful::jobs::a_timer_that_keeps_",
     "processes::workers::stateful::lost_bucket::",
+    "processes::workers::stateful::node_crashes::",
     "processes::workers::stateful::planned_stops::",
     "processes::workers::stateful::recovery::",
     "processes::workers::stateful::renamed_nodes::",

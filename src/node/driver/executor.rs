@@ -293,7 +293,10 @@ impl Executor {
             return Err("this node no longer owns the partition".to_owned());
         };
 
-        if matches!(origin, Origin::Initial | Origin::Takeover) {
+        // A partition without a claim has had an owner if its data has outlived the ring's metadata.
+        let has_data = || self.parts.service.held_bytes(partition).is_some_and(|bytes| bytes > 0);
+
+        if origin == Origin::Takeover || origin == Origin::Initial && has_data() {
             validity.mark_takeover();
         }
 

@@ -255,6 +255,11 @@ impl DueIndex {
         self.retries.clear();
     }
 
+    /// When the work that is being attempted became due.
+    pub(in crate::state) fn due_at(&self, key: &str) -> Option<Time> {
+        Some(self.postponed.get(key)?.due_at)
+    }
+
     /// `None` before this owner's first attempt.
     pub(in crate::state) fn attempts_of(&self, key: &str) -> Option<&AttemptRecord> {
         Some(&self.postponed.get(key)?.attempts)

@@ -7,6 +7,7 @@
 //! whole partition. `stream` records which messages of a consumed stream have taken effect, here or in the ring from
 //! which the state was `imported`.
 //! `frozen` is a partition that is being exported. `attempts` counts the runs of calls, and `ids` names turns.
+//! `turn_notes` marks the turns that may have killed a node.
 
 pub(super) mod attempts;
 pub(super) mod backlogs;
@@ -28,6 +29,7 @@ pub(super) mod sends;
 pub(super) mod snapshot;
 pub(super) mod stream;
 pub(super) mod timers;
+pub(super) mod turn_notes;
 
 #[cfg(test)]
 mod tests;

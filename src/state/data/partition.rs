@@ -14,6 +14,7 @@ use super::rows::{MessageId, PendingMessage, Row, TimerRow};
 use super::sends::SendQueues;
 use super::stream::AppliedMessages;
 use super::timers::{KeyTimers, Timer};
+use super::turn_notes::{TurnNote, TurnNotes};
 use crate::types::guard::{self, Guard};
 use crate::types::{Time, Version};
 
@@ -120,6 +121,7 @@ pub(in crate::state) struct PartitionState {
     pub(in crate::state) jobs: JobTable,
     pub(in crate::state) replies: Replies,
     pub(in crate::state) applied: AppliedMessages,
+    pub(in crate::state) turn_notes: TurnNotes,
 }
 
 impl PartitionState {
@@ -251,6 +253,10 @@ impl PartitionState {
                 Row::NamedTimer { key, name, timer } => self.replace_timer(key, Some(name), timer, encoded_at),
                 Row::Send(row) => self.sends.apply(row, encoded_at),
                 Row::Job(row) => self.jobs.apply(row, encoded_at),
+                Row::TurnNote { turn, note: None } => _ = self.turn_notes.remove(&turn),
+                Row::TurnNote { turn, note: Some(row) } => {
+                    self.turn_notes.insert(turn, TurnNote::from_row(row, encoded_at));
+                }
                 Row::Reply(reply) => self.replies.insert(reply, encoded_at, generated_max_bytes),
                 Row::RepliesDropped { is_generated, age_ms } => {
                     self.replies.mark_dropped_until(is_generated, encoded_at - Duration::from_millis(age_ms));

@@ -17,9 +17,10 @@ use super::ids::TimerIdentity;
 use super::imported::{ImportStatus, SourcePosition};
 use super::job::JobRow;
 use super::sends::SendRow;
+use super::turn_notes::{NotedTurn, TurnNote, TurnNoteRow};
 use crate::consumer::{LaneId, StreamOrigin, StreamPosition};
 use crate::service::ServiceError;
-use crate::types::{BinaryError, RequestId, Version, append_binary};
+use crate::types::{BinaryError, RequestId, Time, Version, append_binary};
 
 /// Format 1. The cache's formats start with other bytes.
 const FORMAT: u8 = b'S';
@@ -71,6 +72,11 @@ pub(in crate::state) enum Row {
     },
     Send(SendRow),
     Job(JobRow),
+    /// `None` deletes it. Written only while every member has the fact `reads_turn_notes`.
+    TurnNote {
+        turn: NotedTurn,
+        note: Option<TurnNoteRow>,
+    },
     /// The ring whose consumption this one continues. It is encoded as the state of the empty key, followed by that
     /// state's deletion.
     ///
@@ -80,6 +86,10 @@ pub(in crate::state) enum Row {
 }
 
 impl Row {
+    pub(in crate::state) fn turn_note(turn: &NotedTurn, note: Option<TurnNote>, now: Time) -> Self {
+        Self::TurnNote { turn: turn.clone(), note: note.map(|note| note.to_row(now)) }
+    }
+
     pub(in crate::state) fn timer(key: &Arc<str>, name: Option<Arc<str>>, timer: Option<TimerRow>) -> Self {
         match name {
             Some(name) => Self::NamedTimer { key: Arc::clone(key), name, timer },

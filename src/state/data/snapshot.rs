@@ -11,6 +11,7 @@ use super::job_table::JobPlace;
 use super::partition::PartitionState;
 use super::rows::{self, MessageId, Row, RowError, TimerRow, age_ms, remaining_ms};
 use super::sends::{InboxPlace, OutgoingPlace, SendRow};
+use super::turn_notes::NotedTurn;
 use crate::consumer::{LaneId, StreamPosition};
 use crate::types::{PartitionId, Time};
 
@@ -65,6 +66,7 @@ impl ChunkWriter {
 pub(in crate::state) enum SnapshotCursor {
     Keys(Bound<Arc<str>>),
     Jobs(Bound<JobPlace>),
+    TurnNotes(Bound<NotedTurn>),
     OutgoingSends(Bound<OutgoingPlace>),
     ReceivedSends(Bound<InboxPlace>),
     SendMarks(Bound<PartitionId>),
@@ -116,7 +118,8 @@ impl SnapshotCursor {
 
         match self {
             Self::Keys(_) => Self::Jobs(Unbounded),
-            Self::Jobs(_) => Self::OutgoingSends(Unbounded),
+            Self::Jobs(_) => Self::TurnNotes(Unbounded),
+            Self::TurnNotes(_) => Self::OutgoingSends(Unbounded),
             Self::OutgoingSends(_) => Self::ReceivedSends(Unbounded),
             Self::ReceivedSends(_) => Self::SendMarks(Unbounded),
             Self::SendMarks(_) => Self::Messages(Unbounded),
@@ -133,6 +136,9 @@ impl SnapshotCursor {
         match self {
             Self::Keys(start) => write_keys(start, state, chunk, now),
             Self::Jobs(start) => write_jobs(start, state, chunk, now),
+            Self::TurnNotes(start) => {
+                chunk.add_from(start, &state.turn_notes, |turn, note| Row::turn_note(turn, Some(*note), now))
+            }
             Self::OutgoingSends(start) => chunk.add_from(start, state.sends.outgoing(), |&(target, position), send| {
                 Row::Send(SendRow::Outgoing { target, position, send: Arc::clone(send) })
             }),

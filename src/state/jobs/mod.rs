@@ -10,5 +10,5 @@ mod attempt;
 pub(super) mod crash_notes;
 pub(super) mod grace;
 pub(super) mod overview;
-mod retry;
+pub(super) mod retry;
 pub(super) mod runner;

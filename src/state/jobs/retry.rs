@@ -59,10 +59,15 @@ pub(super) fn status_after_node_crash(stored: &StoredJob, crashes: u32, rng: &Ra
     let cause = format!("its node failed {} times while this job was due or running", crashes.saturating_add(1));
 
     // A crash of only the worker may already have earned it a longer delay.
-    let delay_ms = delay_ms_after_crash(crash.delay, rng).max(stored.hold.map_or(0, remaining_ms));
+    let delay_ms = delay_ms_after_node_crash(crashes, rng).max(stored.hold.map_or(0, remaining_ms));
     let waiting = JobStatus { failures: stored.failures, delay_ms, is_held_back: true, ..JobStatus::default() };
 
     with_error(waiting, &JobError { cause, kind: JobErrorKind::Crashed(crash) }, &stored.job.spec)
+}
+
+/// The hold of a job or turn that has been running at this many crashes of its node.
+pub(in crate::state) fn delay_ms_after_node_crash(crashes: u32, rng: &RandomSource) -> u64 {
+    delay_ms_after_crash(JobCrash::in_a_row(crashes, NODE_CRASH_DELAY_MIN).delay, rng)
 }
 
 /// Adds the error to the status with which the job would wait. Ends the job instead if that was its last attempt.

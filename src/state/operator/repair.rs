@@ -18,6 +18,7 @@ use crate::state::partition::durability;
 use crate::state::partition::held::{BackgroundKind, HeldPartition};
 use crate::state::protocol::inspection;
 use crate::state::protocol::operation::InternalOperation;
+use crate::state::turns::crash_notes;
 use crate::state::turns::executor::TurnExecutor;
 use crate::state::turns::transition::{OwnerResult, TurnCommand, TurnStart};
 use crate::state::turns::validation::parse_key;
@@ -61,6 +62,7 @@ impl TurnExecutor {
 
         if changes_state {
             self.handler.on_repair(&key);
+            crash_notes::end_holds(&self.store, grant, &key);
             BackgroundKind::ALL.into_iter().for_each(|kind| self.store.resume(grant.partition, kind, &key));
 
             let mut held = self.store.slot(grant.partition).lock();

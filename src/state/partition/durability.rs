@@ -104,6 +104,22 @@ pub(in crate::state) fn commit_wait(
     }))
 }
 
+/// Like `commit_wait` for a write, and also waits for this node's own log. The caller limits it.
+pub(in crate::state) async fn wait_until_logged(
+    grant: &Grant,
+    rule: CommitRule,
+    version: Version,
+) -> Result<(), ServiceError> {
+    if let Some(logged) = grant.log().and_then(|log| log.logged()) {
+        logged.await;
+    }
+
+    match commit_wait(grant, rule, version, false) {
+        Some(committed) => committed.await,
+        None => Ok(()),
+    }
+}
+
 /// Waits until the changes up to `version` would survive a power failure, or returns why they would not.
 pub(in crate::state) async fn wait_until_durable(grant: &Grant, version: Version) -> Result<(), String> {
     let Some(committed) = commit_wait(grant, CommitRule::Synced, version, false) else { return Ok(()) };

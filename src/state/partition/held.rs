@@ -58,6 +58,14 @@ impl BackgroundKind {
     pub(in crate::state) const ALL: [Self; 4] =
         [Self::Due(DueKind::Timer), Self::Due(DueKind::Send), Self::Due(DueKind::JobResult), Self::Message];
 
+    /// Its place in `ALL`.
+    pub(in crate::state) fn index(self) -> usize {
+        match self {
+            Self::Due(kind) => kind as usize,
+            Self::Message => DueKind::ALL.len(),
+        }
+    }
+
     pub(in crate::state) fn name(self) -> &'static str {
         match self {
             Self::Due(kind) => kind.name(),
@@ -92,6 +100,10 @@ pub(in crate::state) struct HeldPartition {
     pub(in crate::state) grace: Option<DropGuard>,
     /// When this ownership began, until the crash notes of the jobs have been reviewed.
     pub(in crate::state) unreviewed_since: Option<Time>,
+    /// When this ownership began, if it began with a takeover.
+    pub(in crate::state) taken_over_at: Option<Time>,
+    /// How many turns of each `BackgroundKind` this owner has given a crash note.
+    pub(in crate::state) noted_turns: [usize; BackgroundKind::ALL.len()],
     /// The messages that the owner has failed to publish.
     pub(in crate::state) failed_messages: BTreeMap<MessageId, AttemptRecord>,
     /// When they are retried.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::crash_notes;
 use super::recent_turns::{RecentTurns, RunningTurn};
 use super::stats::Counters;
 use super::store::StateStore;
@@ -29,6 +30,7 @@ use crate::state::data::due::DueKind;
 use crate::state::data::ids::{self};
 use crate::state::data::job::{JobSpec, JobStatus, KeyJob};
 use crate::state::data::sends::KeySend;
+use crate::state::data::turn_notes::NotedTurn;
 use crate::state::partition::durability::{self, CommitRule};
 use crate::state::protocol::full_reply::{CallerDetails, FullReply, bare_outcome};
 use crate::state::protocol::inspection;
@@ -121,6 +123,9 @@ impl TurnExecutor {
             TurnStart::Run(turn, input) => (turn, input),
         };
 
+        // The next owner may group messages differently, but begins with the same one.
+        let first_id = turn.id;
+
         if matches!(turn.kind, TurnKind::Message(..))
             && let Some(room_bytes) = self.handler.room_for_messages(&input)
         {
@@ -134,6 +139,16 @@ impl TurnExecutor {
             admitted.map_err(|error| turn.explain(error, self.has_run(grant, &turn)))?;
         }
 
+        let mut noted = None;
+        if let Some(kind) = turn.work_kind() {
+            let work = NotedTurn { key: Arc::clone(&turn.key), id: first_id };
+
+            if let Some(version) = crash_notes::admit(&self.store, grant, kind, &work, &self.rng)? {
+                Box::pin(crash_notes::await_start(grant, self.commit_rule, version, remaining / 2)).await?;
+                noted = Some(work);
+            }
+        }
+
         input.attempt = self.store.owned(grant)?.count_attempt(&turn);
         let running = self.recent_turns.begin(&input);
 
@@ -144,7 +159,12 @@ impl TurnExecutor {
             Err(turn.explain(error, self.has_run(grant, &turn)))
         };
 
-        let finished = match self.handler.run(input).await {
+        let result = self.handler.run(input).await;
+        if let Some(work) = noted.filter(|_| crash_notes::has_responded(&result)) {
+            crash_notes::erase(&self.store, grant, &work);
+        }
+
+        let finished = match result {
             Ok(output) => self.check_output(&output).and_then(|()| self.finish_turn(grant, &turn, Ok(output))),
             Err(TurnError::Failed(error)) => self.finish_turn(grant, &turn, Err(error)),
             Err(TurnError::Invalid(error)) => Err(error),

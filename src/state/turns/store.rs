@@ -2,7 +2,7 @@
 //! under its partition's lock, and then wakes the tasks for which it has work. Start at `StateStore::commit_turn`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
 
+use super::crash_rule;
 use super::transition::OpenTurn;
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::state::data::change::FinishedTurn;
@@ -17,6 +18,7 @@ use crate::state::data::due::{AttemptQueue, DueKind, Stall};
 use crate::state::data::partition::PartitionState;
 use crate::state::data::rows::{self, Row};
 use crate::state::data::snapshot::SnapshotCursor;
+use crate::state::data::turn_notes::{NotedTurn, TurnNote};
 use crate::state::partition::account::{MemoryAccount, generated_replies_max_bytes};
 use crate::state::partition::commit::{Commit, CommitError, CommitLimits, encode_change};
 use crate::state::partition::held::{BackgroundKind, HeldPartition};
@@ -98,6 +100,8 @@ pub(in crate::state) struct StateStore {
     quota_rejection: Mutex<Option<(Time, String)>>,
     /// The stalls of partitions that have left, each with the time until which it is reported.
     departed_stalls: Mutex<Vec<(Stall, Time)>>,
+    /// Whether every member can read them.
+    may_write_turn_notes: AtomicBool,
 }
 
 impl StateStore {
@@ -119,6 +123,7 @@ impl StateStore {
             stream_problem: Mutex::default(),
             quota_rejection: Mutex::default(),
             departed_stalls: Mutex::default(),
+            may_write_turn_notes: AtomicBool::new(false),
         }
     }
 
@@ -137,6 +142,14 @@ impl StateStore {
 
     pub(in crate::state) fn quota_bytes(&self) -> u64 {
         self.account.quota_bytes()
+    }
+
+    pub(super) fn may_write_turn_notes(&self) -> bool {
+        self.may_write_turn_notes.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::state) fn allow_turn_notes(&self, is_allowed: bool) {
+        self.may_write_turn_notes.store(is_allowed, Ordering::Relaxed);
     }
 
     pub(super) fn stream_problem(&self) -> Option<String> {
@@ -204,6 +217,8 @@ impl StateStore {
         held.releasing = CancellationToken::new();
         held.grace = None;
         held.unreviewed_since = (!held.data.jobs.all().is_empty()).then(|| self.clock.now());
+        held.taken_over_at = grant.is_takeover().then(|| self.clock.now());
+        held.noted_turns = Default::default();
         self.record_sends(&mut held);
         drop(held);
 
@@ -289,6 +304,19 @@ impl StateStore {
 
         let commit = held.append(grant, rows, body, self.clock.now(), self.quota_bytes());
         Ok(self.replicate(held, grant, commit))
+    }
+
+    /// Replaces each crash note of a turn by what `revise` returns. Does nothing if ownership has ended.
+    pub(super) fn revise_turn_notes(&self, grant: &Grant, revise: impl Fn(&NotedTurn, TurnNote) -> Option<TurnNote>) {
+        let Ok(notes) = self.owned(grant).map(|held| held.data.turn_notes.clone()) else { return };
+
+        for (turn, note) in notes {
+            let revised = revise(&turn, note);
+
+            if revised != Some(note) {
+                let _ = self.commit_rows(grant, vec![Row::turn_note(&turn, revised, self.clock.now())]);
+            }
+        }
     }
 
     /// Appends the change to the log before the partition is unlocked, so that the log has the order of the versions.
@@ -425,6 +453,15 @@ impl StateStore {
 
             held_bytes += held.data.bytes();
             frozen_bytes += held.frozen_bytes();
+
+            let grant = held.active_grant().filter(|_| !held.data.turn_notes.is_empty()).cloned();
+            drop(held);
+
+            // A member that cannot read a note could not get a replica of its partition.
+            let is_kept = |note: &TurnNote| self.may_write_turn_notes() && !crash_rule::has_expired(*note, now);
+            if let Some(grant) = grant {
+                self.revise_turn_notes(&grant, |_, note| Some(note).filter(is_kept));
+            }
         }
 
         if frozen_bytes > self.account.unused_bytes(held_bytes) {

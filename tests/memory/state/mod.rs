@@ -16,5 +16,6 @@ mod named_timers;
 mod request_ids;
 mod sends;
 mod timers;
+mod turn_crashes;
 mod turns;
 mod watches;

@@ -15,6 +15,7 @@ use crate::state::data::replies::{CallIdentity, request_id};
 use crate::state::data::rows::{self, MarkRow, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
 use crate::state::data::sends::SendRow;
 use crate::state::data::snapshot::SnapshotCursor;
+use crate::state::data::turn_notes::{NotedTurn, TurnNote};
 use crate::types::{DedupInfo, Epoch, PartitionId, RequestId, Time, Version};
 
 const GOLDEN: &str = include_str!("../../../../tests/vectors/formats/state.txt");
@@ -64,6 +65,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
     let job_status = |status| vec![Row::Job(JobRow::Status { key: key(), name: "n".into(), status: Box::new(status) })];
     let failed =
         JobStatus { failures: 2, last_error: Some("no".to_owned()), delay_ms: 1500, outcome: None, is_held_back: true };
+    let turn = NotedTurn { key: key(), id: RequestId::from_u128(7) };
+    let note = TurnNote { crashes: 2, running_in: Some(Epoch::new(4)), held_until: Time::from_nanos(1_500_000_000) };
 
     vec![
         ("version", vec![Row::Version(version)]),
@@ -110,6 +113,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
             "job-crash-note",
             vec![Row::Job(JobRow::crash_note(&super::job(), CrashNote { crashes: 2, is_running: true }))],
         ),
+        ("turn-note", vec![Row::turn_note(&turn, Some(note), Time::ZERO)]),
+        ("turn-note-deleted", vec![Row::turn_note(&turn, None, Time::ZERO)]),
     ]
 }
 

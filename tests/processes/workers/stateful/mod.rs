@@ -21,6 +21,7 @@ mod job_responses;
 mod jobs;
 mod lost_bucket;
 mod message_lists;
+mod node_crashes;
 mod operators;
 mod planned_stops;
 mod recipes;

@@ -223,6 +223,13 @@ class Handler(BaseHTTPRequestHandler):
         body = turn.get("body")
         options = body if isinstance(body, dict) else {}
 
+        if "kills its node" in (body, turn["state"]) and self.path != "/call/respond":
+            with open(CONTROL / "ids", "a") as file:
+                file.write(f"killed by {turn['key']} {turn['id']}\n")
+
+            os.kill(os.getppid(), signal.SIGKILL)
+            os._exit(1)
+
         if options.get("record"):
             with open(CONTROL / "ids", "a") as file:
                 file.write(f"{turn['key']} {turn['id']}\n")

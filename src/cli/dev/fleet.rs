@@ -28,8 +28,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 const EVENTS_MAX: usize = 256;
 /// Maximum number of nodes, including those that have exited. Limits the load on the machine.
 const MEMBERS_MAX: usize = 64;
-/// Time allowed at shutdown for all nodes to drain, after their job grace. `KILL_TIMEOUT` is the further wait for killed
-/// nodes to exit.
+/// Time allowed at shutdown for all nodes to drain, after their job grace. `KILL_TIMEOUT` is the further wait for
+/// killed nodes to exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -46,7 +46,9 @@ pub(super) fn admit(
             let note = TurnNote { crashes, running_in: None, held_until: now + hold };
             store.commit_rows_to(held, grant, vec![Row::turn_note(turn, Some(note), now)])?;
 
-            tracing::warn!(key = ?turn.key, ?hold, "holding back a {} that was running when its node failed", kind.name());
+            let work = kind.name();
+            tracing::warn!(key = ?turn.key, ?hold, "holding back a {work} that was running when its node failed");
+
             crashes
         }
         Decision::Wait(crashes) => crashes,

@@ -1,7 +1,7 @@
 //! The *grace* before a planned handoff: the partition starts no jobs, and moves once its running ones have ended.
 //!
 //! The partition is served meanwhile, and takes no handoff slot, so all partitions of a node can wait at once. A
-//! release without a successor has the same grace, and a drain that times out has a *last grace* for what it still owns.
+//! release without a successor has the same grace, and a drain that times out has a *last grace* before it gives up.
 
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{Grace, MachineState, PartitionPhase, PartitionSlot};

@@ -94,7 +94,8 @@ def crashed(recording: Recording) -> None:
         if label == "snapshot":
             commit(node, "deleted", {"state": "to be deleted"}, "create")
         else:
-            commit(node, "deleted", {"state": None}, "delete")
+            deletion: dict[str, Any] = {"clear": ["state"]} if recording.release >= (0, 9) else {"state": None}
+            commit(node, "deleted", deletion, "delete")
 
         for key, effects in responses(recording, label).items():
             response = {"state": {"of": key}, "reply": f"reply of {key}", **effects}

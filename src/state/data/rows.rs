@@ -87,7 +87,9 @@ pub(in crate::state) enum Row {
 
 impl Row {
     pub(in crate::state) fn turn_note(turn: &NotedTurn, note: Option<TurnNote>, now: Time) -> Self {
-        Self::TurnNote { turn: turn.clone(), note: note.map(|note| note.to_row(now)) }
+        let note = note.map(|note| note.to_row(remaining_ms(note.held_until.since(now))));
+
+        Self::TurnNote { turn: turn.clone(), note }
     }
 
     pub(in crate::state) fn timer(key: &Arc<str>, name: Option<Arc<str>>, timer: Option<TimerRow>) -> Self {

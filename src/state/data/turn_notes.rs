@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::rows::remaining_ms;
 use crate::types::{Epoch, RequestId, Time};
 
 pub(in crate::state) type TurnNotes = BTreeMap<NotedTurn, TurnNote>;
@@ -41,10 +40,9 @@ pub(in crate::state) struct TurnNoteRow {
 }
 
 impl TurnNote {
-    pub(in crate::state) fn to_row(self, now: Time) -> TurnNoteRow {
-        let Self { crashes, running_in, held_until } = self;
-
-        TurnNoteRow { crashes, running_in, hold_ms: remaining_ms(held_until.since(now)) }
+    /// `hold_ms` is the time until `held_until`.
+    pub(super) fn to_row(self, hold_ms: u64) -> TurnNoteRow {
+        TurnNoteRow { crashes: self.crashes, running_in: self.running_in, hold_ms }
     }
 
     pub(super) fn from_row(row: TurnNoteRow, encoded_at: Time) -> Self {

@@ -339,6 +339,8 @@ fn add_effects(turn: &mut Turn<Account>, script: &Script) {
 pub struct Fixture {
     pub ring: TestRing,
     pub handler: Scripted,
+    /// Unless this is false, the nodes sync if they have logs.
+    pub syncs: bool,
     _data_dir: Option<tempfile::TempDir>,
 }
 
@@ -354,7 +356,7 @@ impl Fixture {
             running_jobs: Arc::default(),
         };
 
-        Self { ring, handler, _data_dir: None }
+        Self { ring, handler, syncs: true, _data_dir: None }
     }
 
     /// A ring without nodes.
@@ -397,6 +399,7 @@ impl Fixture {
 
     pub fn service(&self) -> Stateful<Scripted> {
         let service = Stateful::new(self.handler.clone()).operations(["run"]).reads(["read"]);
+        let service = if self.syncs { service } else { service.sync(false) };
 
         service.publish(["events.>", "unstored.*"]).jobs([("work", WORK_LIMIT), ("other", 100)])
     }

@@ -8,9 +8,17 @@ use super::sends::{failing_keys, send_to, spread_keys};
 
 const PARTITIONS: u16 = 3;
 
+/// Calls then continue on a full disk, and only their sends wait.
+fn without_sync(partitions: u16) -> Fixture {
+    let mut fixture = Fixture::with_data_dir(partitions);
+    fixture.syncs = false;
+
+    fixture
+}
+
 /// Makes the disk of the node `a` full, and then sends from each partition to the key `bob`.
 async fn send_with_full_disk(replicas: u8, consistency: Consistency) -> Fixture {
-    let fixture = Fixture::with_data_dir(PARTITIONS);
+    let fixture = without_sync(PARTITIONS);
     fixture.configure(replicas, consistency).await;
     fixture.start(&THREE).await;
     fixture.ring.node("a").set_disk_full(true);
@@ -45,7 +53,7 @@ async fn sends_resume_without_the_node_and_it_returns_once_its_log_works() {
 
 #[tokio::test(start_paused = true)]
 async fn sends_do_not_wait_for_a_stopped_node_if_another_can_take_its_reserved_replicas() {
-    let fixture = Fixture::with_data_dir(8);
+    let fixture = without_sync(8);
     fixture.configure(3, Consistency::Quorum).await;
     fixture.start(&["a", "b", "c", "d"]).await;
 
@@ -63,7 +71,7 @@ async fn sends_do_not_wait_for_a_stopped_node_if_another_can_take_its_reserved_r
 
 #[tokio::test(start_paused = true)]
 async fn the_node_that_waits_outside_many_sets_does_not_delay_the_replicas_of_a_new_node() {
-    let fixture = Fixture::with_data_dir(1024);
+    let fixture = without_sync(1024);
     fixture.configure(3, Consistency::Quorum).await;
     fixture.start(&THREE).await;
     fixture.ring.node("a").set_disk_full(true);
@@ -126,4 +134,23 @@ async fn calls_continue_and_the_alert_says_why_sends_wait_if_the_level_needs_the
     fixture.ring.node("a").set_disk_full(false);
     fixture.ring.advance(SECOND * 40).await;
     assert_eq!(fixture.account("bob").await.count, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_syncs_returns_to_the_sets_only_with_every_call_on_its_disk() {
+    let fixture = Fixture::with_data_dir(PARTITIONS);
+    fixture.start(&THREE).await;
+    fixture.ring.node("a").set_disk_full(true);
+
+    let _ = fixture.run("trigger", json!({"add": 1})).await;
+    fixture.until("the node has left all sets", || count_in_sync(&fixture, "a") == 0).await;
+    assert_eq!(fixture.add("bob").await, 1);
+
+    fixture.ring.crash("c").await;
+    fixture.ring.advance(SECOND * 10).await;
+    assert_eq!(count_in_sync(&fixture, "a"), 0);
+
+    fixture.ring.node("a").set_disk_full(false);
+    fixture.until("the node is in all sets", || count_in_sync(&fixture, "a") == usize::from(PARTITIONS)).await;
+    assert_eq!(fixture.add("bob").await, 2);
 }

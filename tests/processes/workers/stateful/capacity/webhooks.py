@@ -52,7 +52,7 @@ class Handler(BaseHTTPRequestHandler):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
 
         if self.path == "/job/deliver":
-            self.respond(502 if request["body"]["fails"] else 200, {})
+            self.respond(502 if request["body"]["fails"] else 200, {"result": None})
         else:
             self.respond(200, {"/call/queue": queue, "/timer": retry, "/result": record}[self.path](request))
 

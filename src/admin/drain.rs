@@ -99,17 +99,17 @@ async fn start_with_retries(
     Err(AdminError::Contended { key: DRAINS_KEY.to_owned(), tries: CHECKS_MAX })
 }
 
-/// Gives `view` the level that the ring has once `node` has left for good. Returns whether that is a lower one.
+/// Gives `view` the level that the ring has once `node` has left for good. Returns whether that must be stored.
 fn assume_lower_level(view: &mut BucketView, node: &NodeName) -> bool {
     let Some(Ok(mut config)) = view.config.clone() else { return false };
 
-    let before = config.consistency;
+    let before = config.clone();
     level::lower_without(view, &mut config, node);
 
-    let is_lower = config.consistency < before;
+    let has_changed = config != before;
     view.config = Some(Ok(config));
 
-    is_lower
+    has_changed
 }
 
 /// Adds `id` to the approved drains, if the ring can spare it as well as those nodes.

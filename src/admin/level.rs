@@ -17,8 +17,10 @@ fn remaining<'a>(view: &'a BucketView, removed: &'a NodeName) -> impl Iterator<I
 
 /// Lowers the level if the nodes that remain without `removed` cannot form a majority.
 pub(super) fn lower_without(view: &BucketView, config: &mut RingConfig, removed: &NodeName) {
-    if has_raised_level(config) && remaining(view, removed).count() < config.majority() {
-        config.follow_size(Consistency::Eventual);
+    let has_state = view.members.get(removed).is_some_and(|member| member.facts.recovers_disks);
+
+    if has_state && config.follows_size() && remaining(view, removed).count() < config.majority() {
+        config.lower_level(removed);
     }
 }
 

@@ -178,7 +178,11 @@ impl Member {
 
     /// Whether the node belongs to a stateful ring. It does so even while it is stopped, until an operator removes it.
     pub(crate) fn remains(&self) -> bool {
-        self.facts.recovers_disks && !self.facts.leaves_for_good && !self.is_forgotten()
+        // In the record of an earlier release, only a zero time to return shows that.
+        let has_left = self.state == MemberState::Left && self.return_ms == 0;
+        let leaves_for_good = self.facts.leaves_for_good || (has_left && self.facts.choices.is_none());
+
+        self.facts.recovers_disks && !leaves_for_good && !self.is_forgotten()
     }
 }
 

@@ -46,6 +46,9 @@ pub struct RingConfig {
     /// Who has set `on_loss`, in a stateful ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     on_loss_set_by: Option<SetBy>,
+    /// The node whose removal has left too few for a quorum.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lowered_for: Option<NodeName>,
     /// Whether the files of an earlier ring may replace this one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) succession: Succession,
@@ -84,6 +87,7 @@ impl RingConfig {
     pub fn choose_consistency(&mut self, level: Consistency) {
         self.consistency = level;
         self.consistency_set_by = Some(SetBy::User);
+        self.lowered_for = None;
     }
 
     /// Sets the loss policy of a stateful ring, which then never changes by itself.
@@ -92,10 +96,19 @@ impl RingConfig {
         self.on_loss_set_by = Some(SetBy::User);
     }
 
-    /// Sets the level that suits the size of a stateful ring.
-    pub(crate) fn follow_size(&mut self, level: Consistency) {
-        self.consistency = level;
+    /// Requires a quorum, because a stateful ring has grown.
+    pub(crate) fn raise_level(&mut self) {
+        self.consistency = Consistency::Quorum;
         self.consistency_set_by = Some(SetBy::Ring);
+        self.lowered_for = None;
+    }
+
+    /// Requires none, because `removed` leaves. This changes the record even at that level, and so defeats a rise that
+    /// is being written.
+    pub(crate) fn lower_level(&mut self, removed: &NodeName) {
+        self.consistency = Consistency::Eventual;
+        self.consistency_set_by = Some(SetBy::Ring);
+        self.lowered_for = Some(removed.clone());
     }
 
     /// Whether the level of a stateful ring follows its size, because the user has chosen none.
@@ -109,7 +122,7 @@ impl RingConfig {
 
     /// Whether the level was lowered because nodes left for good.
     pub(crate) fn was_lowered(&self) -> bool {
-        self.consistency == Consistency::Eventual && self.consistency_set_by == Some(SetBy::Ring)
+        self.lowered_for.is_some()
     }
 
     /// Whether a stateful ring accepts losses although the user has not asked for that.
@@ -134,6 +147,7 @@ impl RingConfig {
         Self {
             consistency_set_by: None,
             on_loss_set_by: None,
+            lowered_for: None,
             succession: Succession::default(),
             other: Map::new(),
             ..self.clone()

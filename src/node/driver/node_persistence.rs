@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,7 +40,6 @@ const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOCK_WAIT_WHILE_LIVE: Duration = Duration::from_secs(5);
 /// How long to wait for the lock otherwise. A process saves its replicas after it has given up its lease.
 const LOCK_WAIT: Duration = Duration::from_secs(60);
-const DISK_HANGS_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a node cannot use its data directory.
 pub(super) enum DataDirError {
@@ -193,14 +191,7 @@ impl NodePersistence {
         let Some(dir) = self.dir.clone().filter(|_| !self.parts.process.is_simulated()) else { return };
 
         // Loading reports any error.
-        let mut synced = pin!(self.blocking(move |_| dir.sync_lock_file()));
-
-        if tokio::time::timeout(DISK_HANGS_AFTER, &mut synced).await.is_err() {
-            tracing::error!("the disk of the data directory does not complete a sync; the node starts when it does");
-            failed_disk::announce(&self.parts).await;
-
-            let _ = synced.await;
-        }
+        let _ = failed_disk::watch(&self.parts, self.blocking(move |_| dir.sync_lock_file())).await;
     }
 
     /// Loads the replicas saved by the previous process. `previous_membership` and `backup` are from its ring file.

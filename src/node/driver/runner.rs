@@ -138,7 +138,13 @@ impl NodeRunner {
         checkpoint_interval: Option<Duration>,
         alert: &PersistenceAlert,
     ) -> Result<(NodePersistence, Option<RingFile>), NodeError> {
-        Ok(NodePersistence::open(Arc::clone(parts), checkpoint_interval, alert.clone()).await?)
+        let opened = NodePersistence::open(Arc::clone(parts), checkpoint_interval, alert.clone()).await;
+
+        if matches!(opened, Err(DataDirError::Io(_))) {
+            failed_disk::announce(parts).await;
+        }
+
+        Ok(opened?)
     }
 
     /// Runs incarnations until the node leaves or fails.

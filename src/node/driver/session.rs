@@ -351,6 +351,7 @@ impl SessionLoop {
                 executor.end_iteration(has_queued_inputs);
             }
 
+            self.follow_sync_settings();
             self.run_maintenance();
             let replicas = self.executor.as_ref().map(|executor| &*executor.replicas);
             let Session { parts, router, .. } = &self.session;
@@ -416,6 +417,16 @@ impl SessionLoop {
             && let Some(hooks) = parts.service.builtin_hooks().memory
         {
             hooks.cancel_expectation(*partition);
+        }
+    }
+
+    /// An owner that does not sync acknowledges writes that this node's paused log lacks.
+    fn follow_sync_settings(&self) {
+        if let Some((wal, _)) = &self.session.wal
+            && self.session.facts.service.syncs()
+        {
+            let ring_syncs = self.machine.lock().all_members_sync();
+            wal.set_ring_syncs(ring_syncs);
         }
     }
 

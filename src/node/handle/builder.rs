@@ -23,7 +23,7 @@ use crate::health::{DEGRADED_ABOVE, Meter};
 use crate::journal::Journal;
 use crate::node::base::{FullSyncLimits, InitialRingSettings, NodeParts, NodeSettings, RejoinSettings};
 use crate::node::driver::NodeError;
-use crate::node::membership::{MetaError, old_members, stream_check};
+use crate::node::membership::{MetaError, failed_disk, old_members, stream_check};
 use crate::node::persistence::check_writable;
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
@@ -276,9 +276,10 @@ impl NodeBuilder {
     pub async fn start(self, service: Arc<dyn Service>) -> Result<Ring, StartError> {
         self.check()?;
 
-        if let Some(folder) = self.settings.rejoin_settings.keep.clone()
-            && service.replicates()
-        {
+        let has_state = service.builtin_hooks().exclusive_kind.is_some();
+        let data_dir = self.settings.rejoin_settings.keep.clone().filter(|_| service.replicates());
+
+        if let Some(folder) = data_dir.clone().filter(|_| !has_state) {
             check_data_dir(folder).await?;
         }
 
@@ -328,6 +329,11 @@ impl NodeBuilder {
             observer,
         };
 
+        // A stateful node checks this late, because it must be able to tell the ring.
+        if let Some(folder) = data_dir.filter(|_| has_state) {
+            failed_disk::watch(&parts, check_data_dir(folder)).await?;
+        }
+
         let check_members = || async { Ok(old_members::ensure_none_runs(&*parts.store).await?) };
         retry_until(deadline, check_members).await?;
 
@@ -338,7 +344,7 @@ impl NodeBuilder {
 
         ring.spawn_background("network", network.run(ring.inner.view.clone(), ring.inner.router.table().clone()));
 
-        if parts.service.builtin_hooks().exclusive_kind.is_some() {
+        if has_state {
             roll_call::start(&ring);
         }
 

@@ -3,12 +3,35 @@
 //! After a crash, a partition waits for a second node's files in case the first has a bad disk. This shows which disk is
 //! the bad one, so the partition need not wait (`ring::machine::partition::listed`).
 
+use std::pin::pin;
 use std::time::Duration;
 
 use crate::coord::{Key, Record, WatchScope, read_records};
 use crate::node::base::NodeParts;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const HANGS_AFTER: Duration = Duration::from_secs(10);
+
+/// Runs a short operation on the data directory, and announces a failed disk if it fails or hangs.
+pub(in crate::node) async fn watch<T, E>(
+    parts: &NodeParts,
+    operation: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let mut operation = pin!(operation);
+
+    let Ok(result) = tokio::time::timeout(HANGS_AFTER, &mut operation).await else {
+        tracing::error!("the disk of the data directory does not respond; the node starts when it does");
+        announce(parts).await;
+
+        return operation.await;
+    };
+
+    if result.is_err() {
+        announce(parts).await;
+    }
+
+    result
+}
 
 /// Marks the member record of this node's last incarnation. The next one that joins replaces the record.
 pub(in crate::node) async fn announce(parts: &NodeParts) {

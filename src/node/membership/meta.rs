@@ -322,7 +322,7 @@ async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Re
 }
 
 /// The same decision for a ring known only from files. Files can be of any age, so they replace only a ring that has
-/// just started, or a new stateful ring on the same nodes.
+/// just started, or a stateful one that is still unused.
 async fn should_restore_from_files(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
     if meta.nonce == known.shape.nonce {
         return Ok(meta.generation < known.shape.generation);
@@ -340,11 +340,9 @@ async fn should_restore_from_files(parts: &NodeParts, known: &KnownRing, meta: &
         return Ok(false);
     }
 
-    if !is_young && !has_lease_of_any(parts, &known.saved_nodes).await? {
-        return Ok(false);
-    }
+    let is_related = is_young || has_lease_of_any(parts, &known.saved_nodes).await?;
 
-    rivalry::contest(parts, known.shape.nonce).await
+    rivalry::contest(parts, known.shape.nonce, is_related).await
 }
 
 async fn has_lease_of_any(parts: &NodeParts, nodes: &[NodeName]) -> Result<bool, MetaError> {

@@ -10,15 +10,16 @@ use crate::node::base::NodeParts;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stops the ring in the store, and returns whether the ring `earlier` replaces it.
+/// Stops the ring in the store, and returns whether the ring `earlier` replaces it. A used ring that is not
+/// `is_related` to the earlier one, by its age or its nodes, is left alone.
 ///
 /// # Errors
 /// [`MetaError::TwoRings`] until an operator has chosen.
-pub(super) async fn contest(parts: &NodeParts, earlier: Uuid) -> Result<bool, MetaError> {
+pub(super) async fn contest(parts: &NodeParts, earlier: Uuid, is_related: bool) -> Result<bool, MetaError> {
     let (revision, mut config) = read_config(parts).await?;
     let succession = config.succession.clone();
 
-    if succession.abandoned.contains(&earlier) {
+    if succession.abandoned.contains(&earlier) || !(is_related || succession.is_unused) {
         return Ok(false);
     }
 

@@ -9,7 +9,7 @@
 //! `tickets` has the counters and their order.
 //!
 //! If the log cannot be written or has been removed, it is *paused*: the files stay, but are marked as outdated until a
-//! round of checkpoints has replaced them all. A service that syncs acknowledges nothing meanwhile, so its files stay
+//! round of checkpoints has replaced them all. A ring that syncs acknowledges nothing meanwhile, so its files stay
 //! valid.
 //!
 //! # Locks
@@ -164,8 +164,6 @@ pub(in crate::node) struct Wal {
     pub(super) checkpoint_round: Mutex<()>,
     pub(super) warning_throttle: Throttle,
     pub(super) alert: PersistenceAlert,
-    /// Whether the service acknowledges only what the log has synced.
-    service_syncs: bool,
     /// Empty unless the service is stateful.
     pub(in crate::node) rebooted: RebootedReplicas,
 }
@@ -190,6 +188,8 @@ pub(super) struct WalState {
     has_old_header: bool,
     /// How far the logs were synced, and the lease renewal count.
     stamp: Stamp,
+    /// Whether every member acknowledges only what the logs have synced, and has done so throughout any current pause.
+    ring_syncs: bool,
     /// Changed only by `Wal::report`.
     pub(super) health: LogHealth,
     pub(super) sizes: LogSizes,
@@ -576,6 +576,7 @@ impl Wal {
             header,
             has_old_header: false,
             stamp,
+            ring_syncs: service_syncs,
             health: LogHealth::default(),
             sizes,
             recoverable,
@@ -601,7 +602,6 @@ impl Wal {
             checkpoint_round: Mutex::default(),
             warning_throttle: Throttle::new(WARNING_INTERVAL),
             alert,
-            service_syncs,
             rebooted: RebootedReplicas::default(),
         })
     }
@@ -765,6 +765,13 @@ impl Wal {
         (!was_outdated || self.sync()).then_some(())
     }
 
+    /// Records whether every member syncs. Once one has not during a pause, the files may lack what it has acknowledged.
+    pub(in crate::node) fn set_ring_syncs(&self, ring_syncs: bool) {
+        let mut state = self.state();
+
+        state.ring_syncs = ring_syncs && (state.ring_syncs || !state.health.is_outdated());
+    }
+
     /// Records the incarnation's lease renewal count.
     pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, heartbeat: u64) {
         let mut state = self.state();
@@ -781,7 +788,7 @@ impl Wal {
         let _stamping = self.stamping.lock();
         let state = self.state();
         let stamp = match state.health.is_outdated() {
-            true if !self.service_syncs => state.stamp.outdated(),
+            true if !state.ring_syncs => state.stamp.outdated(),
             is_paused => Stamp { is_paused, ..state.stamp },
         };
         drop(state);

@@ -188,9 +188,9 @@ fn is_abandoned(slot: &PartitionSlot, admission: &Admission) -> bool {
 }
 
 /// Whether the partition is being claimed or is getting replicas. Recovery after a takeover does not count, because it
-/// may be waiting for a silent survivor. Nor does a learner that only waits for its log to work again.
+/// may be waiting for a silent survivor. Nor does a learner that must wait for its log to work again.
 fn is_busy(state: &MachineState, slot: &PartitionSlot) -> bool {
-    let is_spared = |(id, caught_up): (&NodeId, bool)| caught_up && state.coordination.failing_logs.contains(&id.node);
+    let is_spared = |(id, _): (&NodeId, bool)| state.coordination.failing_logs.contains(&id.node);
 
     match slot.phase {
         PartitionPhase::Claiming(_) => true,

@@ -333,6 +333,13 @@ impl Machine {
         members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
+    /// Whether every member that has not left acknowledges only synced writes.
+    pub(crate) fn all_members_sync(&self) -> bool {
+        let mut members = self.state.view.members.values().map(|seen| &seen.record);
+
+        members.all(|member| member.state == MemberState::Left || member.facts.service.syncs())
+    }
+
     /// The members of the plan.
     pub(crate) fn planned_members(&self) -> impl Iterator<Item = &NodeId> {
         self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)

@@ -154,3 +154,43 @@ async fn a_node_that_syncs_returns_to_the_sets_only_with_every_call_on_its_disk(
     fixture.until("the node is in all sets", || count_in_sync(&fixture, "a") == usize::from(PARTITIONS)).await;
     assert_eq!(fixture.add("bob").await, 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_log_that_is_spared_does_not_hold_up_the_drain_of_another_node() {
+    let fixture = Fixture::with_data_dir(8);
+    fixture.start(&["a", "b", "c", "d"]).await;
+    fixture.ring.node("a").set_disk_full(true);
+
+    for key in spread_keys::<8>(&fixture) {
+        let _ = fixture.run(&key, json!({"add": 1})).await;
+    }
+
+    fixture.until("the node has left all sets", || count_in_sync(&fixture, "a") == 0).await;
+    fixture.ring.leave("d").await.unwrap();
+
+    assert_eq!(fixture.add("bob").await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_paused_log_of_a_node_that_syncs_is_outdated_if_the_owner_does_not() {
+    let fixture = Fixture::with_data_dir(1);
+    fixture.configure(2, Consistency::Eventual).await;
+
+    let start_owner = async || fixture.service().sync(false).start_in(&fixture.ring, "a").await.unwrap();
+    start_owner().await;
+    fixture.ring.settled().await;
+    fixture.start(&["b"]).await;
+    assert_eq!(fixture.ring.node("a").owned_partitions().len(), 1);
+
+    fixture.ring.node("b").set_disk_full(true);
+    assert_eq!([fixture.add("bob").await, fixture.add("bob").await], [1, 2]);
+    fixture.ring.advance(SECOND).await;
+    fixture.crash_all().await;
+
+    fixture.service().start_in(&fixture.ring, "b").await.unwrap();
+    fixture.ring.advance(SECOND * 30).await;
+    start_owner().await;
+    fixture.ring.settled().await;
+
+    assert_eq!(fixture.add("bob").await, 3);
+}

@@ -86,7 +86,7 @@ fn next_config(state: &MachineState) -> Option<RingConfig> {
     if may_rise && choices.iter().any(|choices| choices.consistency == Some(Consistency::Eventual)) {
         next.choose_consistency(Consistency::Eventual);
     } else if may_rise && has_majorities(state, plan, current.majority()) && holds(Guard::QuorumByDefault) {
-        next.follow_size(Consistency::Quorum);
+        next.raise_level();
     }
 
     if current.accepts_loss_by_default() && choices.iter().any(|choices| choices.on_loss == Some(OnLoss::Accept)) {

@@ -186,15 +186,16 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
     let caught_up = replication.learners.iter().filter(|(_, learner)| ready(learner)).map(|(id, _)| id);
     let mut next: BTreeSet<&NodeId> = members.iter().chain(caught_up).collect();
 
+    let spared = spared_replicas(state, partition);
+
     if let Some(wanted) = planned_replicas(state, partition)
-        && wanted.iter().all(|id| state.is_me(id) || next.contains(id))
+        && wanted.iter().all(|id| state.is_me(id) || next.contains(id) || spared.contains(id))
         && removal::may_shrink_to(state, partition, wanted.len())
     {
         next = wanted;
         removal::keep_excluded(state, partition, members, &mut next);
     }
 
-    let spared = spared_replicas(state, partition);
     let next = owner_first(state, next.difference(&spared).map(|id| (*id).clone()));
 
     let differs = next.len() != members.len() || next.iter().any(|id| !members.contains(id));

@@ -500,3 +500,8 @@ async fn a_node_that_cannot_start_on_its_full_disk_is_not_waited_for() {
 async fn a_node_whose_disk_hangs_at_its_start_is_not_waited_for() {
     assert_no_operator_is_needed(|disks| disks.set_fault("w2", "stalled-file-sync", true)).await;
 }
+
+#[tokio::test]
+async fn a_node_that_cannot_create_a_file_is_not_waited_for() {
+    assert_no_operator_is_needed(|disks| disks.disks["w2"].use_all_inodes()).await;
+}

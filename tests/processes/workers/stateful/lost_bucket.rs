@@ -31,7 +31,7 @@ async fn lose_bucket_and_first_disk(ring: &mut StatefulRing) {
 }
 
 /// The earlier ring has counted to 600.
-async fn with_empty_founder() -> StatefulRing {
+async fn with_empty_founder(founder: &str) -> StatefulRing {
     let mut ring = StatefulRing::new().await;
 
     for name in NODES {
@@ -46,7 +46,7 @@ async fn with_empty_founder() -> StatefulRing {
     tokio::time::sleep(Duration::from_secs(1)).await;
     lose_bucket_and_first_disk(&mut ring).await;
 
-    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
+    spawn(&mut ring, founder).wait_ready(LIMIT).await;
     ring
 }
 
@@ -60,7 +60,7 @@ async fn wait_for_count(ring: &StatefulRing, count: i64) {
 
 /// The new ring has counted to 1, and the other nodes have returned.
 async fn with_two_used_rings() -> StatefulRing {
-    let mut ring = with_empty_founder().await;
+    let mut ring = with_empty_founder("w1").await;
     assert_eq!(ring.add("w1", "a", 1).await, 1);
     tokio::time::sleep(HEAD_START).await;
 
@@ -79,15 +79,17 @@ async fn with_two_used_rings() -> StatefulRing {
 
 #[tokio::test]
 async fn the_earlier_ring_replaces_an_unused_one_however_late_its_nodes_return() {
-    let mut ring = with_empty_founder().await;
-    assert_eq!(ring.state("w1", "a").await, Value::Null);
-    tokio::time::sleep(HEAD_START).await;
+    for founder in ["w1", "replacement"] {
+        let mut ring = with_empty_founder(founder).await;
+        assert_eq!(ring.state(founder, "a").await, Value::Null);
+        tokio::time::sleep(HEAD_START).await;
 
-    spawn(&mut ring, "w2");
-    spawn(&mut ring, "w3");
-    ring.settled().await;
+        spawn(&mut ring, "w2");
+        spawn(&mut ring, "w3");
+        ring.settled().await;
 
-    wait_for_count(&ring, 600).await;
+        wait_for_count(&ring, 600).await;
+    }
 }
 
 #[tokio::test]

@@ -143,7 +143,8 @@ async fn a_node_that_syncs_returns_to_the_sets_only_with_every_call_on_its_disk(
     fixture.ring.node("a").set_disk_full(true);
 
     let _ = fixture.run("trigger", json!({"add": 1})).await;
-    fixture.until("the node has left all sets", || count_in_sync(&fixture, "a") == 0).await;
+    let in_sync = || THREE.map(|node| count_in_sync(&fixture, node));
+    fixture.until("only the other nodes are in the sets", || in_sync() == [0, 3, 3]).await;
     assert_eq!(fixture.add("bob").await, 1);
 
     fixture.ring.crash("c").await;

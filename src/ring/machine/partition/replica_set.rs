@@ -117,6 +117,12 @@ fn is_fit(state: &MachineState, partition: PartitionId, id: &NodeId) -> bool {
     state.is_me(id) || (state.view.is_live_target(id) && !state.slot(partition).replication.is_silent(id))
 }
 
+/// Whether `id` could not finish joining, because the service syncs and the node's log fails. A change that waited for it
+/// would hold up all other learners.
+fn cannot_save(state: &MachineState, id: &NodeId) -> bool {
+    state.identity.facts.service.syncs() && state.coordination.failing_logs.contains(&id.node)
+}
+
 pub(super) fn has_unfit_member(state: &MachineState, partition: PartitionId) -> bool {
     own_set(state, partition).iter().any(|id| !is_fit(state, partition, id))
 }
@@ -184,6 +190,7 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
 
     let ready = |learner: &Learner| learner.caught_up || !guard::holds(Guard::CaughtUpFirst);
     let caught_up = replication.learners.iter().filter(|(_, learner)| ready(learner)).map(|(id, _)| id);
+    let caught_up = caught_up.filter(|id| !cannot_save(state, id));
     let mut next: BTreeSet<&NodeId> = members.iter().chain(caught_up).collect();
 
     let spared = spared_replicas(state, partition);
@@ -235,7 +242,7 @@ pub(super) fn cancel_obsolete_change(state: &mut MachineState, partition: Partit
     }
 
     let wanted = planned_replicas(state, partition).unwrap_or_default();
-    let is_obsolete = |id: &NodeId| !wanted.contains(id) || !is_fit(state, partition, id);
+    let is_obsolete = |id: &NodeId| !wanted.contains(id) || !is_fit(state, partition, id) || cannot_save(state, id);
     if change.lagging_members.iter().any(is_obsolete) || has_removable_member(state, partition) {
         state.slots[partition.index()].replication.change = None;
     }

@@ -109,6 +109,9 @@ impl ConfigUpdate<'_> {
         }
 
         if let Self::Forget(node) = *self {
+            let earlier_ring = "the earlier ring is given up, and its nodes move their files aside when they join";
+
+            notes.extend((view.rival() == Some(node)).then(|| earlier_ring.to_owned()));
             notes.extend(level::note_without(view, config, node));
         }
 

@@ -27,7 +27,7 @@ pub(super) fn lower_without(view: &BucketView, config: &mut RingConfig, removed:
 /// Explains the level after `removed` has gone, if that is not obvious.
 pub(super) fn note_without(view: &BucketView, config: &RingConfig, removed: &NodeName) -> Option<String> {
     if config.was_lowered() {
-        return Some("too few nodes remain for a quorum, so the ring needs none until it has grown again".to_owned());
+        return Some("with so few nodes, the ring needs no quorum until it grows".to_owned());
     }
 
     let (running, stopped): (Vec<_>, Vec<_>) =

@@ -251,7 +251,20 @@ impl Machine {
         let needed = level.replicas_needed(plan.config.factor().get());
         let running = plan.members.len();
 
-        (running < needed).then(|| format!("consistency {level} needs {needed} nodes, but the ring has {running}"))
+        if running >= needed {
+            return None;
+        }
+
+        let shortage = format!("consistency {level} needs {needed} nodes, but the ring has {running}");
+        let members = self.state.view.members.iter().filter(|(_, seen)| seen.record.remains());
+        let stopped = members.map(|(node, _)| node).filter(|node| self.state.view.plan_member(node).is_none());
+        let stopped = Vec::from_iter(stopped.map(NodeName::as_str)).join(", ");
+
+        if stopped.is_empty() {
+            return Some(format!("{shortage}; start more nodes"));
+        }
+
+        Some(format!("{shortage}; start {stopped}, or run 'nats-ring forget NODE' for each that will not return"))
     }
 
     /// On the coordinator, describes the nodes that keep failing soon after they start, if there are any.

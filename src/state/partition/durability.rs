@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::service::{Grant, NotCommitted, Preparation, ReplicationState, ServiceError};
-use crate::types::{ErrorCode, PartitionId, Version, lazy_timeout};
+use crate::types::{Consistency, ErrorCode, PartitionId, Version, lazy_timeout};
 
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -24,10 +24,15 @@ pub(in crate::state) fn check_replicas(grant: &Grant, rule: CommitRule) -> Resul
     let replicas = log.copies();
     if !replicas.suffice_for(replicas.consistency) {
         let shortage = describe_shortage(grant.partition, replicas);
-        let message = format!(
-            "{shortage}; retry when more nodes are available: start the stopped ones, or remove those that will not \
-             return with 'nats-ring forget NODE'"
-        );
+        let advice = match replicas.consistency {
+            Consistency::Quorum => {
+                "start the stopped ones, or remove those that will not return with 'nats-ring forget NODE'"
+            }
+            // The ring also demands more replicas than it has in order to stop a partition for other reasons.
+            _ => "'nats-ring status' has the cause",
+        };
+
+        let message = format!("{shortage}; retry when more nodes are available: {advice}");
         return Err(ServiceError::not_executed(ErrorCode::NotEnoughReplicas, message));
     }
 

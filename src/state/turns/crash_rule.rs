@@ -14,7 +14,7 @@ use crate::types::{Epoch, Time};
 /// For each partition and kind of turn, so that a backlog does not pay for a write per turn. The oldest work starts
 /// first, and that includes what the crash has interrupted.
 const NOTED_TURNS_MAX: usize = 256;
-/// The new owner gets the interrupted messages again, and any sends that it lacks, within this time.
+/// The new owner gets the interrupted messages again, and any sends and results that it lacks, within this time.
 const REDELIVERY_TIME: Duration = Duration::from_secs(30);
 /// Work that has not been attempted for this long after its hold has been cancelled or skipped.
 const NOTE_RETENTION: Duration = Duration::from_secs(600);
@@ -64,8 +64,8 @@ pub(super) fn decide(turn: StartingTurn, owner: Ownership, now: Time) -> Decisio
 
 fn was_due_at_takeover(turn: StartingTurn, owner: Ownership) -> bool {
     let delay = match turn.kind {
-        BackgroundKind::Due(DueKind::Timer | DueKind::JobResult) => Duration::ZERO,
-        BackgroundKind::Due(DueKind::Send) | BackgroundKind::Message => REDELIVERY_TIME,
+        BackgroundKind::Due(DueKind::Timer) => Duration::ZERO,
+        BackgroundKind::Due(DueKind::Send | DueKind::JobResult) | BackgroundKind::Message => REDELIVERY_TIME,
     };
 
     owner.taken_over_at.is_some_and(|time| turn.due_at <= time + delay)
@@ -95,6 +95,7 @@ mod tests {
             (TIMER, 101, Some(100), 0, false),
             (TIMER, 100, Some(100), NOTED_TURNS_MAX, false),
             (SEND, 101, Some(100), 0, true),
+            (BackgroundKind::Due(DueKind::JobResult), 101, Some(100), 0, true),
             (BackgroundKind::Message, 130, Some(100), 0, true),
             (BackgroundKind::Message, 131, Some(100), 0, false),
         ] {

@@ -140,7 +140,7 @@ async fn the_last_of_three_nodes_acknowledges_nothing_and_may_lose_its_disk() {
     ring.cluster.take("w2").kill9();
     ring.cluster.take("w3").kill9();
     wait_for_rejection(&ring, "w1").await;
-    ring.billing.wait_for_line("alerts --check", "partitions-unavailable is active: start the stopped nodes").await;
+    ring.billing.wait_for_line("alerts --check", "partitions-unavailable is active").await;
 
     ring.cluster.take("w1").kill9();
     std::fs::remove_dir_all(ring.folder_of("w1").join("nats-ring-data")).unwrap();
@@ -205,10 +205,11 @@ async fn stopped_and_crashed_nodes_count_until_they_are_forgotten() {
     ring.cluster.take("w2").kill9();
     wait_for_rejection(&ring, "w1").await;
 
+    ring.billing.wait_for_line("status", "start w2, w3, or run 'nats-ring forget NODE").await;
     ring.billing.wait_for_line("forget w2", "start or forget the other stopped nodes (w3)").await;
     wait_for_rejection(&ring, "w1").await;
 
-    ring.billing.wait_for_line("forget w3", "too few nodes remain for a quorum").await;
+    ring.billing.wait_for_line("forget w3", "the ring needs no quorum").await;
     count_to(&ring, "w1", 2).await;
 }
 

@@ -304,6 +304,29 @@ async fn the_only_current_files_are_used_after_metadata_loss_once_the_other_repl
     durable.ring.settled().await;
 }
 
+#[tokio::test]
+async fn the_nodes_that_left_earlier_continue_after_metadata_loss_once_the_last_one_is_forgotten() {
+    let mut durable = DurableRing::start("").await;
+    durable.increment(KEYS, "first").await;
+
+    for name in ["w3", "w1", "w2"] {
+        durable.ring.cluster.take(name).drain(LIMIT).await;
+    }
+
+    std::fs::remove_dir_all(durable.data_dir("w2")).unwrap();
+    durable.ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+
+    for name in ["w1", "w3", "w2"] {
+        durable.spawn(name).wait_log("lease acquired", LIMIT).await;
+    }
+
+    durable.ring.billing.wait_for_output("status", &["3 active", "stop it and run 'nats-ring forget NODE"]).await;
+    durable.ring.cluster.take("w2").drain(LIMIT).await;
+    durable.ring.billing.run("forget w2", 0).await;
+
+    durable.assert_counts(1).await;
+}
+
 /// Only Linux has a boot ID.
 #[cfg(target_os = "linux")]
 mod reboot {

@@ -136,11 +136,7 @@ fn parse_labels(labels: &str) -> MemberFacts {
     facts.memory.has_incomplete_replica = has(INCOMPLETE_REPLICA);
     facts.memory.is_full = has(FULL);
     facts.service = ServiceFacts {
-        state: quota_bytes.map(|quota_bytes| StateFacts {
-            quota_bytes,
-            syncs: has(STATE_SYNC),
-            reads_turn_notes: false,
-        }),
+        state: quota_bytes.map(|quota_bytes| StateFacts { quota_bytes, syncs: has(STATE_SYNC) }),
         stores: values_of(LOADS_PREFIX).filter_map(parse_store).collect(),
         settings_hash: values_of(SETTINGS_PREFIX).find_map(|hash| u64::from_str_radix(hash, 16).ok()),
     };
@@ -198,10 +194,7 @@ mod tests {
         assert_eq!(sidecar.service.settings_hash, Some(u64::MAX));
         assert!(!sidecar.has_write_ahead_log);
 
-        assert_eq!(
-            stateful.service.state,
-            Some(StateFacts { quota_bytes: 4096, syncs: true, reads_turn_notes: false })
-        );
+        assert_eq!(stateful.service.state, Some(StateFacts { quota_bytes: 4096, syncs: true }));
         assert_eq!(stateful.first_start, Some(12));
         assert!(stateful.recovers_disks && stateful.was_forgotten && !stateful.memory.is_full);
     }

@@ -376,15 +376,12 @@ impl PlainHeaders for StateService {
 impl MembershipHooks for StateService {
     fn facts(&self) -> ServiceFacts {
         let syncs = self.executor.commit_rule == CommitRule::Synced;
-        let state = StateFacts { quota_bytes: self.own_quota_bytes, syncs, reads_turn_notes: true };
+        let state = StateFacts { quota_bytes: self.own_quota_bytes, syncs };
 
         ServiceFacts { state: Some(state), settings_hash: self.settings_hash, ..ServiceFacts::default() }
     }
 
     fn set_peer_facts(&self, peers: &BTreeMap<NodeName, ServiceFacts>) {
-        let reads_turn_notes = |facts: &ServiceFacts| facts.state.is_some_and(|state| state.reads_turn_notes);
-        self.executor.store.allow_turn_notes(peers.values().all(reads_turn_notes));
-
         let account = &self.executor.store.account;
         let own = QuotaSetting { node: &self.node, bytes: self.own_quota_bytes };
         let peers =

@@ -35,9 +35,6 @@ pub(crate) struct StateFacts {
     pub(crate) quota_bytes: u64,
     /// Whether replies wait until the logs are synced.
     pub(crate) syncs: bool,
-    /// Whether it can read the crash notes of turns.
-    #[serde(default)]
-    pub(crate) reads_turn_notes: bool,
 }
 
 /// The database from which a node loads the keys with a prefix.

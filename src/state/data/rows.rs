@@ -72,15 +72,17 @@ pub(in crate::state) enum Row {
     },
     Send(SendRow),
     Job(JobRow),
-    /// `None` deletes it. Written only while every member has the fact `reads_turn_notes`.
+    /// `None` deletes it. It is encoded as the cancellation of a timer of the empty key, which release 0.8 ignores.
+    ///
+    /// The skipped variants must stay last, because serde would number a later one differently when it writes and when
+    /// it reads.
+    #[serde(skip)]
     TurnNote {
         turn: NotedTurn,
         note: Option<TurnNoteRow>,
     },
     /// The ring whose consumption this one continues. It is encoded as the state of the empty key, followed by that
     /// state's deletion.
-    ///
-    /// It must stay last, because serde would number a later variant differently when it writes and when it reads.
     #[serde(skip)]
     Origin(StreamOrigin),
 }
@@ -222,6 +224,11 @@ pub(in crate::state) fn append(buffer: &mut Vec<u8>, row: &Row) -> Result<(), Ro
         return append(buffer, &Row::Job(JobRow::Removed { key: "".into(), name: fields.into() }));
     }
 
+    if let Row::TurnNote { turn, note } = row {
+        let fields = serde_json::to_string(&(turn, note))?;
+        return append(buffer, &Row::NamedTimer { key: "".into(), name: fields.into(), timer: None });
+    }
+
     append_binary(buffer, row)?;
     Ok(())
 }
@@ -257,6 +264,10 @@ pub(in crate::state) fn decode(bytes: &[u8]) -> Result<Vec<Row>, RowError> {
             Row::Job(JobRow::Removed { key, name: fields }) if key.is_empty() => {
                 let (key, name, note) = serde_json::from_str(&fields)?;
                 rows.push(Row::Job(JobRow::CrashNote { key, name, note }));
+            }
+            Row::NamedTimer { key, name: fields, .. } if key.is_empty() => {
+                let (turn, note) = serde_json::from_str(&fields)?;
+                rows.push(Row::TurnNote { turn, note });
             }
             row => rows.push(row),
         }

@@ -31,7 +31,7 @@ pub(in crate::state) struct TurnNote {
     pub(in crate::state) held_until: Time,
 }
 
-/// A `TurnNote` as it is stored. The order of its fields is part of the format.
+/// A `TurnNote` as it is stored. The names of its fields are part of the format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::state) struct TurnNoteRow {
     crashes: u32,

@@ -26,10 +26,6 @@ pub(super) fn admit(
     turn: &NotedTurn,
     rng: &RandomSource,
 ) -> Result<Option<Version>, ServiceError> {
-    if !store.may_write_turn_notes() {
-        return Ok(None);
-    }
-
     let now = store.clock.now();
     let mut held = store.owned(grant)?;
 

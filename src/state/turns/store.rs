@@ -2,7 +2,7 @@
 //! under its partition's lock, and then wakes the tasks for which it has work. Start at `StateStore::commit_turn`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -100,8 +100,6 @@ pub(in crate::state) struct StateStore {
     quota_rejection: Mutex<Option<(Time, String)>>,
     /// The stalls of partitions that have left, each with the time until which it is reported.
     departed_stalls: Mutex<Vec<(Stall, Time)>>,
-    /// Whether every member can read them.
-    may_write_turn_notes: AtomicBool,
 }
 
 impl StateStore {
@@ -123,7 +121,6 @@ impl StateStore {
             stream_problem: Mutex::default(),
             quota_rejection: Mutex::default(),
             departed_stalls: Mutex::default(),
-            may_write_turn_notes: AtomicBool::new(false),
         }
     }
 
@@ -142,14 +139,6 @@ impl StateStore {
 
     pub(in crate::state) fn quota_bytes(&self) -> u64 {
         self.account.quota_bytes()
-    }
-
-    pub(super) fn may_write_turn_notes(&self) -> bool {
-        self.may_write_turn_notes.load(Ordering::Relaxed)
-    }
-
-    pub(in crate::state) fn allow_turn_notes(&self, is_allowed: bool) {
-        self.may_write_turn_notes.store(is_allowed, Ordering::Relaxed);
     }
 
     pub(super) fn stream_problem(&self) -> Option<String> {
@@ -457,8 +446,7 @@ impl StateStore {
             let grant = held.active_grant().filter(|_| !held.data.turn_notes.is_empty()).cloned();
             drop(held);
 
-            // A member that cannot read a note could not get a replica of its partition.
-            let is_kept = |note: &TurnNote| self.may_write_turn_notes() && !crash_rule::has_expired(*note, now);
+            let is_kept = |note: &TurnNote| !crash_rule::has_expired(*note, now);
             if let Some(grant) = grant {
                 self.revise_turn_notes(&grant, |_, note| Some(note).filter(is_kept));
             }

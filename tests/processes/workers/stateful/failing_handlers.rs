@@ -190,7 +190,9 @@ async fn a_slow_read_or_failure_runs_once_through_another_node() {
 
     let cases = [("look", 200), ("fail", 500)].map(async |(operation, status)| {
         let entrance = non_owner(&ring, operation).await;
-        let answer = ring.call(entrance, operation, &json!({ "key": operation, "seconds": 2 })).await;
+
+        // The last resend leaves within 2.4 s. One that crosses the response would start another run.
+        let answer = ring.call(entrance, operation, &json!({ "key": operation, "seconds": 3 })).await;
         assert_eq!(answer.status, status, "{}", answer.text());
 
         // This call waits behind any further run.

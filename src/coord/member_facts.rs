@@ -37,6 +37,9 @@ pub struct MemberFacts {
     /// Whether a stateful node has since tried to start, and could not write to its disk.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_failed_disk: bool,
+    /// Whether it responds to a request for the boot clocks that it knows. Only a stateful node does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) keeps_boot_clocks: bool,
     /// The operations of a service whose operations can change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) operations: Vec<String>,

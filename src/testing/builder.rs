@@ -190,6 +190,7 @@ pub struct TestNode {
     pub(super) clock_rate: f64,
     /// `None` for the machine that runs the test.
     pub(super) boot: Option<Boot>,
+    pub(super) learns_boot_clocks: bool,
     pub(super) limits: ServerLimits,
 }
 
@@ -205,6 +206,7 @@ impl TestNode {
             weight: 1,
             clock_rate: 1.0,
             boot: None,
+            learns_boot_clocks: false,
             limits: ServerLimits::default(),
         }
     }
@@ -240,6 +242,14 @@ impl TestNode {
     #[cfg_attr(feature = "internals", visibility::make(pub))]
     pub(crate) fn boot(mut self, at: Duration, wall_clock_error_ms: i64) -> Self {
         self.boot = Some(Boot { at, wall_clock_error_ms });
+        self
+    }
+
+    /// Whether a node with a `boot` asks the others for their boot clocks, as a real one does.
+    #[must_use]
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn learns_boot_clocks(mut self, is_enabled: bool) -> Self {
+        self.learns_boot_clocks = is_enabled;
         self
     }
 

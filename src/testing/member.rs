@@ -154,6 +154,7 @@ pub(super) fn build_fakes(
         copying: settings.node.full_sync_limits,
         returning: settings.node.rejoin_settings.clone(),
         queries: settings.node.queries.clone(),
+        learns_boot_clocks: node.learns_boot_clocks,
     };
     let env = Arc::clone(env);
 

@@ -522,6 +522,11 @@ guards! {
     ///
     /// Without it: the last node acknowledges turns alone, and they are lost with its disk.
     QuorumByDefault = "quorum-by-default",
+    /// A node asks the others for the clock of its last boot, and dates its files by that
+    /// (`node::persistence::boot_clocks`).
+    ///
+    /// Without it: each reboot erases intact replicas for a full sync.
+    PeersKeepClocks = "peers-keep-clocks",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

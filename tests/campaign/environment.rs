@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::checker::ownership::Eviction;
 use crate::clients::Endpoints;
+use crate::common::cli::selected_program;
 use crate::common::cluster::{Cluster, ServerSet};
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
@@ -231,6 +232,7 @@ impl Environment {
         match act {
             Act::Kill(name) => self.if_running(name, NodeProcess::kill9),
             Act::Drain(name) => self.if_running(name, NodeProcess::sigterm),
+            Act::Retire(name) => self.retire(name).await,
             Act::Copy(name) => {
                 self.while_frozen(name, || self.disks.copy(name));
                 self.copied.notify_waiters();
@@ -260,6 +262,20 @@ impl Environment {
         }
 
         None
+    }
+
+    async fn retire(&mut self, name: &str) {
+        let mut command = tokio::process::Command::new(selected_program());
+        command.args(["drain", name, "--for-good", "--platform", crate::stateful::RING]);
+        command.args(["--nats", &self.cluster.server.urls()]).kill_on_drop(true);
+
+        let output = tokio::time::timeout(self.rings.settle_limit(), command.output()).await.unwrap().unwrap();
+        if !output.status.success() {
+            self.wrong.push(format!("{name} cannot leave for good: {}", String::from_utf8_lossy(&output.stderr)));
+        }
+
+        self.wait_stopped(name).await;
+        self.disks.erase(name);
     }
 
     fn if_running(&mut self, name: &str, stop: fn(&NodeProcess)) {

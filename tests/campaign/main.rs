@@ -96,20 +96,21 @@ fn variants() -> &'static [Variant] {
     }
 }
 
-/// Whether outages spoil a disk. `WITHOUT=bad-disks` shows whether a failure needs one.
-fn spoils_disks() -> bool {
-    match given::<String>("WITHOUT").as_deref() {
-        None => true,
-        Some("bad-disks") => false,
-        Some(other) => panic!("WITHOUT is bad-disks, not {other:?}"),
-    }
+/// Whether the `WITHOUT` environment variable leaves this out. `bad-disks` shows whether a failure needs one, and
+/// `opt-outs` runs every stateful round with synced logs.
+fn is_left_out(what: &str) -> bool {
+    let without = given::<String>("WITHOUT");
+    assert!(matches!(without.as_deref(), None | Some("bad-disks" | "opt-outs")), "WITHOUT is bad-disks or opt-outs");
+
+    without.as_deref() == Some(what)
 }
 
 /// Runs the selected kinds of round in turn, and returns the violations.
 fn faults() -> Vec<String> {
     let variants = variants();
     let length = minutes(1.5 * variants.len() as f64);
-    let spoils_disks = spoils_disks();
+    let spoils_disks = !is_left_out("bad-disks");
+    let always_syncs = is_left_out("opt-outs");
     let seed = given("SEED").unwrap_or_else(rand::random::<u32>);
     let plant = given::<Plant>("PLANT");
     assert!(plant.is_none() || variants.contains(&Variant::Single), "PLANT needs the cache workload");
@@ -124,7 +125,7 @@ fn faults() -> Vec<String> {
     let kept = Kept::under(u64::from(seed));
     let mut cache = Summary::default();
     let mut state = Summary::default();
-    let mut sync = !seed.is_multiple_of(2);
+    let mut sync = always_syncs || !seed.is_multiple_of(2);
 
     for (number, variant) in (0..rounds as u64).zip(variants.iter().cycle()) {
         let topology = if *variant == Variant::Single { Topology::Single } else { Topology::Cluster };
@@ -136,7 +137,7 @@ fn faults() -> Vec<String> {
 
         if *variant == Variant::State {
             state.add(runtime.block_on(stateful::run(round, stateful::Options { sync, spoils_disks })));
-            sync = !sync;
+            sync = always_syncs || !sync;
         } else {
             cache.add(runtime.block_on(round.run()));
         }

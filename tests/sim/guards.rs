@@ -189,6 +189,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::FallbackBeforeSync, ByDisks),
     (Guard::RebootedGivesWay, ByDisks),
     (Guard::QuorumByDefault, ByDisks),
+    (Guard::PeersKeepClocks, ByDisks),
 ];
 
 /// A seed that fails without the guards and passes with them.

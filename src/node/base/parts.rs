@@ -69,6 +69,8 @@ pub struct NodeParts {
     pub returning: RejoinSettings,
     /// Names of the queries that this node handles itself: see [`Queries`](crate::node::Queries).
     pub queries: Vec<&'static str>,
+    /// Whether a stateful node asks the others for their boot clocks. A simulation also covers nodes that learn none.
+    pub(crate) learns_boot_clocks: bool,
 }
 
 /// Initial values of the ring-wide settings that operators can change later. `None` selects the default.

@@ -6,7 +6,7 @@
 //! With the write-ahead log enabled, the ring file and the lease renewal count are updated while the node runs, because
 //! a killed process cannot save them. Start at `NodePersistence::load`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,8 +24,10 @@ use crate::node::persistence::{
     DataDir, DataDirOptions, LoadedFiles, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingAtStart,
     RingFile, Wal, find_orphans, last_write, report_unused,
 };
+use crate::node::replication::learn_clocks;
 use crate::ring::{Machine, MetadataBackup, PreviousMembership};
-use crate::types::{NodeId, PartitionId};
+use crate::types::guard::{Guard, holds};
+use crate::types::{NodeId, PartitionId, Time};
 
 /// Polling interval, which bounds how stale the saved claims are if the node is killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,6 +38,8 @@ const UNUSED_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between searches for the files of another node name. Nodes that start together have locked theirs by then.
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const CLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the lock if this node's name has a live lease. A killed process takes a moment to exit.
 const LOCK_WAIT_WHILE_LIVE: Duration = Duration::from_secs(5);
 /// How long to wait for the lock otherwise. A process saves its replicas after it has given up its lease.
@@ -204,6 +208,10 @@ impl NodePersistence {
     ) -> io::Result<RetainedReplicas> {
         let Some(dir) = self.dir.clone() else { return Ok(RetainedReplicas::default()) };
 
+        if keeps_boot_clocks(&self.parts) && holds(Guard::PeersKeepClocks) {
+            learn_clocks(&self.parts, &dir.boot_clocks, ring.clock_keepers(&self.parts.node)).await;
+        }
+
         let was = previous_membership.map(|membership| membership.was);
         let known_incarnations = [lease.as_ref().map(|lease| lease.incarnation), was];
         let voided = agreed.voided.iter().find(|id| id.node == self.parts.node).map(|id| id.incarnation.id);
@@ -268,6 +276,7 @@ impl NodePersistence {
             self.follow_loaded_files(dir, &poller),
             self.follow_orphans(dir, agreed.shape.nonce, &poller),
             self.follow_free_space(dir, &agreed.shape, &poller),
+            self.follow_boot_clocks(dir, &poller),
         );
 
         outcome
@@ -280,6 +289,26 @@ impl NodePersistence {
         while let Some((incarnation_id, heartbeat)) = poller.next(Machine::renewals).await {
             let wal = Arc::clone(wal);
             poller.finish(self.parts.process.run_blocking(move || wal.record_renewal(incarnation_id, heartbeat))).await;
+        }
+    }
+
+    /// Reads the boot clock of each new peer, and then again often enough to correct for drift.
+    async fn follow_boot_clocks(&self, dir: &DataDir, poller: &MachinePoller) {
+        if !keeps_boot_clocks(&self.parts) {
+            return;
+        }
+
+        let mut read_at = BTreeMap::<NodeId, Time>::new();
+
+        while let Some(mut peers) = poller.next(clock_keepers).await {
+            let now = self.parts.clock.now();
+            read_at.retain(|_, time| now.since(*time) < CLOCK_REFRESH_INTERVAL);
+            peers.retain(|peer| !read_at.contains_key(peer));
+
+            let responders = poller.finish(learn_clocks(&self.parts, &dir.boot_clocks, peers)).await;
+            read_at.extend(responders.into_iter().flatten().map(|peer| (peer, now)));
+
+            poller.sleep(CLOCK_RETRY_INTERVAL).await;
         }
     }
 
@@ -510,6 +539,20 @@ impl NodePersistence {
 
         lost.is_empty()
     }
+}
+
+/// A platform without boot IDs has no clock that another node could keep.
+pub(super) fn keeps_boot_clocks(parts: &NodeParts) -> bool {
+    let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
+    let has_files = parts.returning.keep.is_some();
+
+    parts.learns_boot_clocks && has_state && has_files && !parts.process.machine().boot_id().is_empty()
+}
+
+fn clock_keepers(machine: &Machine) -> Option<Vec<NodeId>> {
+    let is_keeper = |peer: &&NodeId| machine.facts_of(&peer.node).is_some_and(|facts| facts.keeps_boot_clocks);
+
+    Some(machine.live_peers()?.filter(is_keeper).cloned().collect())
 }
 
 /// Polls the state machine until its incarnation ends.

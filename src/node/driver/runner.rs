@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::node_persistence::{DataDirError, FinalState, NodePersistence};
+use super::node_persistence::{DataDirError, FinalState, NodePersistence, keeps_boot_clocks};
 use super::session::{NodeCommand, Session};
 use crate::coord::Choices;
 use crate::coord::{MemberFacts, end_lease};
@@ -416,6 +416,7 @@ impl NodeRunner {
 
             facts.choices = Some(Choices { consistency, on_loss });
             facts.recovers_disks = true;
+            facts.keeps_boot_clocks = keeps_boot_clocks(&self.parts);
             facts.first_start = carried.first_start;
             facts.was_forgotten = carried.was_forgotten;
         }

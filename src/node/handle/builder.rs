@@ -326,6 +326,7 @@ impl NodeBuilder {
             copying: self.settings.full_sync_limits,
             returning: self.settings.rejoin_settings,
             queries: self.settings.queries,
+            learns_boot_clocks: true,
             observer,
         };
 

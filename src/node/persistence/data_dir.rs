@@ -90,6 +90,7 @@ pub(in crate::node) fn load(
         bounds,
         boot_clock: boot_clock(parts),
         machine: &*dir.machine,
+        boot_clocks: Some(&dir.boot_clocks),
     };
 
     expect_own_partitions(parts, shape, &options.backup, LOAD_TIME_MAX);
@@ -100,7 +101,7 @@ pub(in crate::node) fn load(
 
     let RecoveredFiles { mut state, is_from_log, .. } = recovery;
 
-    let is_from_earlier_boot = !state.rebooted.is_empty();
+    let is_from_earlier_boot = !state.rebooted.is_empty() || dir.boot_clocks.knows_earlier_boot();
 
     // A cache's entries may expire early or late.
     let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();

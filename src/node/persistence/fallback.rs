@@ -75,6 +75,7 @@ impl FallbackStore<'_> {
             bounds,
             boot_clock: boot_clock(parts),
             machine: &*self.wal.dir.machine,
+            boot_clocks: Some(self.wal.boot_clocks()),
         };
 
         let loaded = reader.read(content, partition).map_err(|error| error.to_string())?;

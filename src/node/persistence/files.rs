@@ -13,10 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::NamedTempFile;
 
+use super::boot_clocks::BootClocks;
 use super::inventory::{Inventory, Provenance};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::NodeParts;
-use crate::types::{HostClocks, PartitionId};
+use crate::types::{HostClocks, NodeName, PartitionId};
 
 /// The kinds of numbered files: `<ring>.<node>.<number>.<extension>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -184,10 +185,12 @@ pub(in crate::node) struct DataDir {
     disturbances: AtomicU64,
     /// Its clocks date the files.
     pub(super) machine: Arc<dyn HostClocks>,
+    /// Date the files of an earlier boot.
+    pub(in crate::node) boot_clocks: BootClocks,
 }
 
 impl DataDir {
-    fn new(folder: &Path, prefix: String, lock_file: File, machine: Arc<dyn HostClocks>) -> Self {
+    fn new(folder: &Path, prefix: String, lock_file: File, node: NodeName, machine: Arc<dyn HostClocks>) -> Self {
         Self {
             folder: folder.to_owned(),
             prefix,
@@ -195,6 +198,7 @@ impl DataDir {
             inventory: Mutex::default(),
             folder_for_foreign_files: Mutex::default(),
             disturbances: AtomicU64::new(0),
+            boot_clocks: BootClocks::new(node, Arc::clone(&machine)),
             machine,
         }
     }
@@ -203,13 +207,14 @@ impl DataDir {
     pub(in crate::node) fn try_lock(parts: &NodeParts, folder: &Path) -> io::Result<Option<Self>> {
         let prefix = file_prefix(parts);
         let locked = open_locked(folder, &prefix)?;
-        Ok(locked.map(|file| Self::new(folder, prefix, file, parts.process.machine())))
+        Ok(locked.map(|file| Self::new(folder, prefix, file, parts.node.clone(), parts.process.machine())))
     }
 
     #[cfg(test)]
     pub(super) fn for_test(folder: &Path) -> io::Result<Self> {
         let file = open_locked(folder, "test")?.ok_or(io::ErrorKind::WouldBlock)?;
-        Ok(Self::new(folder, "test".to_owned(), file, Arc::new(crate::types::BootClock)))
+        let node = NodeName::new("test").map_err(io::Error::other)?;
+        Ok(Self::new(folder, "test".to_owned(), file, node, Arc::new(crate::types::BootClock)))
     }
 
     /// Lets the next process in, even if parts of this one still refer to the directory. Does not wait for the disk.

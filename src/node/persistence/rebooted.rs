@@ -1,8 +1,8 @@
-//! Tracks the replicas that were loaded from the files of an earlier boot.
+//! Tracks the replicas that were loaded from the files of an earlier boot, whose clock no other node has kept.
 //!
-//! Only the wall clock spans a reboot, so a wrong one shifts all deadlines in such a replica: timers, and the time for
-//! which replies are recorded. The replica therefore does not catch up from an owner's log, and gets a full sync
-//! instead. The exception is a takeover by a node that has rebooted too, which no better replica has prevented.
+//! They are aged by the wall clock, so a wrong one shifts all their deadlines: timers, and the time for which replies
+//! are recorded. Such a replica therefore does not catch up from an owner's log, and gets a full sync instead. The
+//! exception is a takeover by a node that has rebooted too, which no better replica has prevented.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -22,6 +22,22 @@ use crate::types::{CollectByInsertion, Incarnation, PartitionId, Time};
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
+/// How the times in a log, which are readings of its boot clock, convert to the clock of the current boot.
+#[derive(Clone, Copy)]
+enum LogDating {
+    CurrentBoot,
+    /// The other nodes have kept the log's clock, which reads `since_boot_ms` at `now`.
+    KeptClock {
+        since_boot_ms: u64,
+        now: Time,
+    },
+    /// The log's clock read `since_boot_ms` when the wall clock read `wall_ms`.
+    WallClock {
+        since_boot_ms: u64,
+        wall_ms: u64,
+    },
+}
+
 /// The state of a recovery in progress.
 struct Replay<'a> {
     reader: &'a SnapshotReader<'a>,
@@ -43,6 +59,8 @@ struct Replay<'a> {
     last_log: u64,
     /// The last header read, which describes the records that follow it.
     header: Option<WalHeader>,
+    /// For the records after `header`.
+    dating: LogDating,
     /// ID of the current boot.
     boot: String,
 }
@@ -74,6 +92,7 @@ pub(super) fn replay(
         first_log: logs.first().map_or(0, |log| log.number),
         last_log: logs.last().map_or(0, |log| log.number),
         header: None,
+        dating: LogDating::CurrentBoot,
         boot: reader.machine.boot_id(),
     };
 
@@ -295,6 +314,7 @@ impl Replay<'_> {
                 self.recovered.first_log_wall_ms.get_or_insert(header.wall_ms);
 
                 self.follow_pauses(log_position, &header);
+                self.dating = self.dating_of(&header);
                 self.header = Some(header);
             }
             _ if !self.is_of_this_ring() => {}
@@ -371,7 +391,7 @@ impl Replay<'_> {
         changes.retain(|change| change.version > replica_version);
         let Some(last) = changes.last().map(|change| change.version) else { return };
 
-        if self.header.as_ref().is_some_and(|header| header.boot.is_empty() || header.boot != self.boot) {
+        if matches!(self.dating, LogDating::WallClock { .. }) {
             self.recovered.rebooted.insert(partition);
         }
 
@@ -397,23 +417,34 @@ impl Replay<'_> {
         }
     }
 
+    fn dating_of(&self, header: &WalHeader) -> LogDating {
+        if !header.boot.is_empty() && header.boot == self.boot {
+            return LogDating::CurrentBoot;
+        }
+
+        match self.reader.since_boot_ms(&header.boot) {
+            Some(since_boot_ms) => LogDating::KeptClock { since_boot_ms, now: self.reader.machine.now() },
+            None => LogDating::WallClock { since_boot_ms: header.since_boot_ms, wall_ms: header.wall_ms },
+        }
+    }
+
     /// Converts a logged write time to the clock of the current boot.
     fn write_time(&self, time_ns: u64) -> Time {
-        let is_other_boot = |header: &&WalHeader| header.boot.is_empty() || header.boot != self.boot;
-        let Some(header) = self.header.as_ref().filter(is_other_boot) else {
-            return Time::from_nanos(time_ns);
-        };
+        match self.dating {
+            LogDating::CurrentBoot => Time::from_nanos(time_ns),
+            LogDating::KeptClock { since_boot_ms, now } => {
+                let age = Duration::from_millis(since_boot_ms).saturating_sub(Duration::from_nanos(time_ns));
+                now - age
+            }
+            LogDating::WallClock { since_boot_ms, wall_ms } => {
+                let header_ns = since_boot_ms * NANOS_PER_MILLI;
+                let distance_ms = header_ns.abs_diff(time_ns) / NANOS_PER_MILLI;
+                let written_ms =
+                    if header_ns > time_ns { wall_ms.saturating_sub(distance_ms) } else { wall_ms + distance_ms };
 
-        // Only the wall clock spans a reboot.
-        let distance_from_header_ms = (header.since_boot_ms * NANOS_PER_MILLI).abs_diff(time_ns) / NANOS_PER_MILLI;
-        let is_before_header = header.since_boot_ms * NANOS_PER_MILLI > time_ns;
-        let wall_ms = if is_before_header {
-            header.wall_ms.saturating_sub(distance_from_header_ms)
-        } else {
-            header.wall_ms + distance_from_header_ms
-        };
-
-        let machine = self.reader.machine;
-        machine.now() - Duration::from_millis(machine.wall_clock_ms().saturating_sub(wall_ms))
+                let machine = self.reader.machine;
+                machine.now() - Duration::from_millis(machine.wall_clock_ms().saturating_sub(written_ms))
+            }
+        }
     }
 }

@@ -39,6 +39,13 @@ impl RingAtStart {
         !self.members.is_empty() && members.all(|member| member.facts.recovers_disks)
     }
 
+    /// The other nodes that may know a boot clock, whether or not they still run.
+    pub(in crate::node) fn clock_keepers(&self, me: &NodeName) -> Vec<NodeId> {
+        let keepers = self.members.iter().filter(|(node, member)| *node != me && member.facts.keeps_boot_clocks);
+
+        keepers.map(|(node, member)| NodeId { node: node.clone(), incarnation: member.incarnation }).collect()
+    }
+
     pub(in crate::node) fn is_forgotten(&self, node: &NodeName) -> bool {
         self.members.get(node).is_some_and(Member::is_forgotten)
     }

@@ -273,7 +273,7 @@ impl UnusedFiles {
 fn reader(service: &dyn Service) -> SnapshotReader<'_> {
     // The bounds matter only for replication, so any will do.
     let bounds = replica_bounds(&Timing::for_lease(Duration::from_secs(1)), Duration::ZERO, 0, PartitionCount::DEFAULT);
-    SnapshotReader { service, shape: None, bounds, boot_clock: &BootClock, machine: &BootClock }
+    SnapshotReader { service, shape: None, bounds, boot_clock: &BootClock, machine: &BootClock, boot_clocks: None }
 }
 
 /// Compares the rings and incarnations that the files name. `snapshots` are those of a drain.

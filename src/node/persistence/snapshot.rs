@@ -28,6 +28,7 @@ use tempfile::NamedTempFile;
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::boot_clocks::BootClocks;
 use super::files::{DataDir, DataFile, FileKind, at};
 use super::freshness::{Freshness, RecoveredState};
 use super::retained::RetainedReplicas;
@@ -310,9 +311,20 @@ pub(super) struct SnapshotReader<'a> {
     /// Measures the age of a file that was written since the last boot.
     pub(super) boot_clock: &'a dyn Clock,
     pub(super) machine: &'a dyn HostClocks,
+    /// Measures the age of a file from an earlier boot.
+    pub(super) boot_clocks: Option<&'a BootClocks>,
 }
 
 impl SnapshotReader<'_> {
+    /// What the clock of this boot reads now. `None` if that is unknown, so that only the wall clock dates its files.
+    pub(super) fn since_boot_ms(&self, boot_id: &str) -> Option<u64> {
+        if !boot_id.is_empty() && boot_id == self.machine.boot_id() {
+            return Some(reading_ms(self.boot_clock));
+        }
+
+        self.boot_clocks?.since_earlier_boot_ms(boot_id)
+    }
+
     /// Whether data of this ring and generation may be used.
     pub(super) fn accepts(&self, ring: Uuid, generation: Generation) -> bool {
         self.shape.is_none_or(|shape| ring == shape.nonce && generation <= shape.generation)
@@ -354,10 +366,13 @@ impl SnapshotReader<'_> {
             return Err(FileError::Foreign);
         }
 
-        let boot = self.machine.boot_id();
-        let same_boot = origin.as_ref().filter(|origin| !boot.is_empty() && origin.boot == boot);
-        let is_from_earlier_boot = same_boot.is_none();
-        let age = snapshot_age(&head, same_boot, self);
+        let age_of =
+            |origin: &SnapshotOrigin| Some(self.since_boot_ms(&origin.boot)?.saturating_sub(origin.since_boot_ms));
+        let age_ms = origin.as_ref().and_then(age_of);
+        let is_from_earlier_boot = age_ms.is_none();
+
+        let wall_age_ms = self.machine.wall_clock_ms().saturating_sub(head.written_ms);
+        let age = Duration::from_millis(age_ms.unwrap_or(wall_age_ms));
         self.service.clear(partition);
 
         loop {
@@ -439,14 +454,6 @@ pub(super) fn read_summary(file: &DataFile) -> Option<SnapshotSummary> {
     Some(SnapshotSummary { ring, written_ms, incarnation: origin.map(|(origin, _)| origin.incarnation), replay_from })
 }
 
-/// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
-fn snapshot_age(head: &SnapshotHeader, same_boot: Option<&SnapshotOrigin>, reader: &SnapshotReader<'_>) -> Duration {
-    Duration::from_millis(match same_boot {
-        Some(origin) => reading_ms(reader.boot_clock).saturating_sub(origin.since_boot_ms),
-        None => reader.machine.wall_clock_ms().saturating_sub(head.written_ms),
-    })
-}
-
 /// The boot clock of the node's machine. A simulated machine has the node's own clock, so that its runs repeat.
 pub(super) fn boot_clock(parts: &NodeParts) -> &dyn Clock {
     if parts.process.is_simulated() { &*parts.clock } else { &BootClock }
@@ -522,6 +529,7 @@ mod tests {
             bounds,
             boot_clock: &BootClock,
             machine: &BootClock,
+            boot_clocks: None,
         };
         reader.read(staged.file.reopen()?, PARTITION)?;
         Ok(service.0.lock().clone())

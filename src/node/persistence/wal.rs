@@ -48,6 +48,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
+use super::boot_clocks::BootClocks;
 use super::durability::DurabilityState;
 use super::fallback_files::{self, Fallback, Fallbacks};
 use super::files::{DataDir, FileKind, at};
@@ -604,6 +605,10 @@ impl Wal {
             alert,
             rebooted: RebootedReplicas::default(),
         })
+    }
+
+    pub(in crate::node) fn boot_clocks(&self) -> &BootClocks {
+        &self.dir.boot_clocks
     }
 
     /// Writes the queued records, without syncing them.

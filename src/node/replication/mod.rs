@@ -13,6 +13,7 @@
 //! version of the leader's last write.
 
 mod answers;
+mod clock_exchange;
 mod context;
 mod disk_sync;
 mod flow;
@@ -39,6 +40,7 @@ mod unassigned;
 mod waiters;
 mod wire;
 
+pub(super) use clock_exchange::learn_clocks;
 pub(super) use context::DISK_SYNC_TIMEOUT;
 pub(super) use leader::{LeaderChangeLog, LeaderHandle};
 pub(super) use manager::{InitialState, ReplicaManager};

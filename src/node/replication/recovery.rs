@@ -22,6 +22,9 @@ pub(in crate::node) async fn handle_recovery_request(
             promise(replicas, partition, epoch, has_rebooted).await
         }
         RecoveryRequest::SaveFallback { partition } => save_fallback(replicas, partition),
+        RecoveryRequest::ReadClocks => {
+            RecoveryResponse::Clocks(replicas.wal.as_ref().map(|wal| wal.boot_clocks().readings()).unwrap_or_default())
+        }
     };
 
     encode_recovery(&response).ok()

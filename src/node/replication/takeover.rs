@@ -211,7 +211,7 @@ impl Takeover<'_> {
             RecoveryResponse::Promised { version, has_rebooted, is_from_fallback } => {
                 Some(Answer { node, version, has_rebooted, is_from_fallback })
             }
-            RecoveryResponse::Saved | RecoveryResponse::NotDone => None,
+            RecoveryResponse::Saved | RecoveryResponse::NotDone | RecoveryResponse::Clocks(_) => None,
         })
     }
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::progress::MemoryShortage;
 use crate::coord::Revision;
+use crate::node::persistence::ClockReading;
 use crate::replica::{ReplicatedChange, ReplicationRequest, ReplicationResponse};
 use crate::rpc::envelope::{EnvelopeError, open, seal};
 use crate::types::{BinaryError, Epoch, NodeId, PartitionId, Time, Version, append_binary};
@@ -49,9 +50,11 @@ pub(in crate::node) enum RecoveryRequest {
     Promise { partition: PartitionId, epoch: Epoch, has_rebooted: bool },
     /// The receiver is about to get a full sync, and is to save its replica first.
     SaveFallback { partition: PartitionId },
+    /// Asks for the boot clocks that the receiver knows. Release 0.8 does not respond.
+    ReadClocks,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RecoveryResponse {
     /// `version` is `None` if the receiver has no replica.
     Promised {
@@ -62,6 +65,7 @@ pub(super) enum RecoveryResponse {
     Saved,
     /// The request is not done. It may succeed later.
     NotDone,
+    Clocks(Vec<ClockReading>),
 }
 
 /// A message of a refill. It is not sent to a member that is known to take no refills.
@@ -462,7 +466,8 @@ mod tests {
 
         let promise = RecoveryRequest::Promise { partition, epoch: Epoch::new(2), has_rebooted: true };
         let save = RecoveryRequest::SaveFallback { partition };
-        for (request, body) in [(promise, &b"\x00\x03\x02\x01"[..]), (save, b"\x01\x03")] {
+        let read_clocks = RecoveryRequest::ReadClocks;
+        for (request, body) in [(promise, &b"\x00\x03\x02\x01"[..]), (save, b"\x01\x03"), (read_clocks, b"\x02")] {
             let message = encode_recovery(&request).unwrap();
 
             assert_eq!(message, [header, body].concat());
@@ -471,10 +476,13 @@ mod tests {
 
         let version = Some(Version { epoch: Epoch::new(2), sequence: 7 });
         let promised = RecoveryResponse::Promised { version, has_rebooted: false, is_from_fallback: true };
+        let node = crate::types::NodeName::new("n").unwrap();
+        let reading = ClockReading { node, boot_id: "b".to_owned(), since_boot_ms: 7, age_ms: 5 };
         for (response, body) in [
             (promised, &b"\x00\x01\x02\x07\x00\x01"[..]),
             (RecoveryResponse::Saved, b"\x01"),
             (RecoveryResponse::NotDone, b"\x02"),
+            (RecoveryResponse::Clocks(vec![reading]), b"\x03\x01\x01n\x01b\x07\x05"),
         ] {
             let message = encode_recovery(&response).unwrap();
 

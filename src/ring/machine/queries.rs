@@ -335,7 +335,6 @@ impl Machine {
     }
 
     /// The facts that a member announces.
-    #[cfg(feature = "http")]
     pub(crate) fn facts_of(&self, node: &NodeName) -> Option<&crate::coord::MemberFacts> {
         self.state.view.facts_of(node)
     }

@@ -314,6 +314,7 @@ pub fn stateful_steps(seed: u64, count: usize) -> Vec<Step> {
             0 if maker.rng.random_bool(0.5) => Kind::Outage(Outage::LastNodeLosesDisk),
             0 => Kind::Outage(Outage::OldDiskReturnsFirst),
             _ if number.is_multiple_of(3) => Kind::Outage(Outage::Random),
+            _ if number % 12 == 2 && maker.rng.random_bool(0.5) => Kind::Outage(Outage::Resize),
             _ if number % 4 == 1 => Kind::Outage(Outage::FailingDisk(disk_faults.deal(&mut maker.rng))),
             _ => faults.deal(&mut maker.rng),
         };

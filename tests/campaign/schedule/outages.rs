@@ -1,5 +1,5 @@
 //! Generates outages: several or all nodes stop and return in any order, and one of them finds its files spoiled. Or
-//! one node's disk fails while it runs.
+//! one node's disk fails while it runs, or the ring shrinks and grows again.
 
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ use super::LEASE;
 
 /// Maximum number of nodes that stop a second time in one outage.
 const RELAPSES_MAX: usize = 2;
+/// A level that was lowered rises again after 10 s.
+const TIME_TO_RISE: Duration = Duration::from_secs(11);
 
 /// The pattern of an outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +24,8 @@ pub enum Outage {
     Random,
     /// The disk of a running node fails for a while. Every second time, all nodes crash or drain meanwhile.
     FailingDisk(DiskFault),
+    /// All nodes but one or two leave for good. Then new machines take their names.
+    Resize,
 }
 
 /// A fault of a running node's disk.
@@ -64,6 +68,8 @@ pub enum Act {
     Kill(String),
     /// Begins a drain. The next act on the same node waits for its end.
     Drain(String),
+    /// Drains a node for good, waits for its exit, and deletes its files.
+    Retire(String),
     Spoil(String, Damage),
     FailDisk(String, DiskFault),
     RepairDisk(String, DiskFault),
@@ -83,8 +89,19 @@ impl Outage {
             Self::OldDiskReturnsFirst => old_disk_returns_first(&bad, &others, rng),
             Self::Random => random(&bad, &others, rng),
             Self::FailingDisk(fault) => failing_disk(&bad, &others, fault, rng),
+            Self::Resize => resize(&others, rng),
         }
     }
+}
+
+fn resize(others: &[String], rng: &mut StdRng) -> Vec<Act> {
+    let leaving = &others[usize::from(rng.random_ratio(1, 3))..];
+    let mut acts: Vec<_> = leaving.iter().cloned().map(Act::Retire).collect();
+
+    acts.push(Act::Wait(LEASE * 2));
+    acts.extend(leaving.iter().flat_map(|node| [Act::Start(node.clone()), pause(rng)]));
+    acts.push(Act::Wait(TIME_TO_RISE));
+    acts
 }
 
 fn last_node_loses_disk(bad: &str, others: &[String], rng: &mut StdRng) -> Vec<Act> {
@@ -213,7 +230,7 @@ fn an_outage_spoils_one_stopped_node_and_ends_with_all_nodes_running() {
                     Act::Kill(node) | Act::Drain(node) => stopped.insert(node),
                     Act::Spoil(node, Damage::RolledBack) => stopped.contains(node) && copied == Some(node),
                     Act::Spoil(node, _) => stopped.contains(node),
-                    Act::FailDisk(..) | Act::RepairDisk(..) => false,
+                    Act::Retire(_) | Act::FailDisk(..) | Act::RepairDisk(..) => false,
                     Act::Start(node) => stopped.remove(node),
                     Act::Wait(_) => true,
                 };

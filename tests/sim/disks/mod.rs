@@ -8,6 +8,7 @@
 
 mod episodes;
 mod files;
+mod reboots;
 mod resizing;
 mod steps;
 mod triggered;
@@ -45,7 +46,7 @@ const ATTEMPTS_MAX: usize = 30;
 const WORK_PER_SEED_MIN: Work = Work { replies: 30, sends: 5, jobs: 2, deadlines: 20 };
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
-const CAUGHT: [(Guard, u64, &str); 7] = [
+const CAUGHT: [(Guard, u64, &str); 8] = [
     (Guard::LeaverStaysEligible, 3, "the ring recovers"),
     (Guard::SecondAnswer, 6, "an acknowledged turn is never lost"),
     (Guard::UnconfirmedLeaves, 162, "an acknowledged turn is never lost"),
@@ -53,6 +54,7 @@ const CAUGHT: [(Guard, u64, &str); 7] = [
     (Guard::FallbackBeforeSync, 199, "the ring recovers"),
     (Guard::RebootedGivesWay, 11, "no deadline is early"),
     (Guard::QuorumByDefault, FIRST_SEED_WITH_DEFAULTS, "an acknowledged turn is never lost"),
+    (Guard::PeersKeepClocks, FIRST_SEED_WITH_DEFAULTS + 1, "a reboot needs no full sync"),
 ];
 
 type DiskRing = WorkerRing<Witnessed>;
@@ -68,6 +70,7 @@ fn draw_settings(seed: u64) -> Settings {
             replicas: Factor::DEFAULT,
             consistency: None,
             storage: Storage::SyncedLog,
+            learns_boot_clocks: true,
         };
     }
 
@@ -83,6 +86,7 @@ fn draw_settings(seed: u64) -> Settings {
         replicas: Factor::new(replicas).unwrap(),
         consistency: Some(consistency),
         storage: if rng.hits(0.5) { Storage::Log } else { Storage::SyncedLog },
+        learns_boot_clocks: false,
     }
 }
 
@@ -136,6 +140,7 @@ async fn run_episodes(ring: &DiskRing, faults: Faults) -> Verdict {
     for _ in 0..1 + usize::from(has_defaults || ring.rng.hits(0.4)) {
         if has_defaults {
             resizing::shrink_and_grow(ring).await?;
+            reboots::reboot_any_node(ring).await?;
         }
 
         episodes::run(ring, &mut copies, faults).await?;

@@ -38,6 +38,8 @@ pub(super) struct Settings {
     /// `None` for the default.
     pub(super) consistency: Option<Consistency>,
     pub(super) storage: Storage,
+    /// If not, every reboot leaves only the wall clock, as when no other node can be reached.
+    pub(super) learns_boot_clocks: bool,
 }
 
 /// How much the invariants had to check.
@@ -257,6 +259,7 @@ impl Workload for Witnessed {
     async fn start_node(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring {
         let boot = self.records().boots.get(name).copied().unwrap_or_default();
         let node = TestNode::new(name).boot(boot.at, boot.clock_error_ms);
+        let node = node.learns_boot_clocks(self.settings.learns_boot_clocks);
 
         let service = Stateful::new(self.clone()).operations(["add"]).reads(["read"]).internal(["witness"]);
         let service = service.jobs([("work", 16)]).publish(["events.*"]).dedup_window(DEDUP_WINDOW);

@@ -22,12 +22,17 @@ const KEYS: usize = 10;
 /// A ring at `quorum` whose nodes have data directories.
 struct DurableRing {
     ring: StatefulRing,
+    partitions: u16,
     flags: &'static str,
 }
 
 impl DurableRing {
     async fn start(flags: &'static str) -> Self {
-        let mut durable = Self { ring: StatefulRing::new().await, flags };
+        Self::with_partitions(8, flags).await
+    }
+
+    async fn with_partitions(partitions: u16, flags: &'static str) -> Self {
+        let mut durable = Self { ring: StatefulRing::new().await, partitions, flags };
 
         for name in NODES {
             durable.spawn(name);
@@ -43,10 +48,13 @@ impl DurableRing {
     }
 
     fn command(&self, name: &str) -> Command {
-        let common = "--partitions 8 --worker-timeout 20s";
+        let common = format!("--partitions {} --worker-timeout 20s", self.partitions);
         let flags = format!("{common} --data-dir {} {}", self.data_dir(name).display(), self.flags);
 
-        self.ring.command(name, &flags, SCRIPTED)
+        let mut command = self.ring.command(name, &flags, SCRIPTED);
+        command.env("RUST_LOG", "info,async_nats=warn,nats_ring::node::replication::clock_exchange=debug");
+
+        command
     }
 
     fn spawn(&mut self, name: &str) -> &NodeProcess {
@@ -93,11 +101,11 @@ impl DurableRing {
         assert!([503, 504].contains(&answer.status), "{} {}", answer.status, answer.text());
     }
 
-    /// Waits until `w1` has taken over all partitions, and is their only in-sync replica.
-    async fn wait_until_alone(&self) {
-        eventually(LIMIT, "w1 holds all partitions alone", || async {
-            let overview = get(self.ring.node("w1"), "/v1/overview").await.json();
-            let is_alone = |partition: &Value| partition["served"] == true && partition["in_sync"] == json!(["w1"]);
+    /// Waits until the node has taken over all partitions, and is their only in-sync replica.
+    async fn wait_until_alone(&self, name: &str) {
+        eventually(LIMIT, "one node holds all partitions alone", || async {
+            let overview = get(self.ring.node(name), "/v1/overview").await.json();
+            let is_alone = |partition: &Value| partition["served"] == true && partition["in_sync"] == json!([name]);
 
             let partitions = &overview["partitions"];
             partitions.as_array().unwrap().iter().all(is_alone).then_some(()).ok_or_else(|| partitions.to_string())
@@ -138,7 +146,7 @@ async fn the_ring_recovers_from_two_crashed_nodes_after_the_last_one_has_lost_it
     durable.increment(KEYS, "first").await;
 
     durable.crash(&["w2", "w3"]);
-    durable.wait_until_alone().await;
+    durable.wait_until_alone("w1").await;
     durable.assert_rejects_calls().await;
 
     // A drain would record the last write in the claims, which shows that the other nodes' files are complete.
@@ -239,7 +247,7 @@ async fn a_node_that_returns_after_the_operator_has_ended_the_wait_keeps_its_lat
             durable.ring.billing.run(command, 0).await;
         }
 
-        durable.wait_until_alone().await;
+        durable.wait_until_alone("w1").await;
 
         for name in returning {
             durable.spawn(name).wait_ready(LIMIT).await;
@@ -408,10 +416,78 @@ mod reboot {
         durable.assert_counts(1).await;
 
         for name in ["w1", "w2"] {
-            let metrics = get(durable.ring.node(name), "/metrics").await.text();
-            let sent = metrics.lines().find(|line| line.starts_with("nats_ring_copied_bytes_total")).unwrap();
-
-            assert!(sent.ends_with(" 0"), "{sent}");
+            assert_eq!(full_sync_bytes(&durable, name).await, 0, "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn two_nodes_that_reboot_keep_their_replicas_and_serve_without_the_third() {
+        let mut durable = DurableRing::start("").await;
+        durable.increment(KEYS, "first").await;
+
+        for name in ["w1", "w2"] {
+            durable.ring.node("w3").wait_log(&format!("learned the boot clock of {name}"), LIMIT).await;
+        }
+
+        let sent_before = full_sync_bytes(&durable, "w3").await;
+        durable.crash(&["w1", "w2"]);
+        durable.wait_until_alone("w3").await;
+
+        for name in ["w1", "w2"] {
+            start_rebooted(&mut durable, name).await;
+        }
+
+        durable.ring.settled().await;
+        assert_eq!(full_sync_bytes(&durable, "w3").await, sent_before);
+
+        // The wall clocks are an hour ahead, and the replies are still recorded.
+        durable.crash(&["w3"]);
+        assert_eq!(durable.increment(KEYS, "first").await, [1; KEYS]);
+    }
+
+    /// A node without a boot ID rewrites its files at each start, and gets a full sync. Here that takes it 48 s.
+    #[tokio::test]
+    async fn a_full_sync_does_not_erase_the_only_other_replica_while_its_node_is_busy_with_snapshots() {
+        const ALL_KEYS: usize = 300;
+
+        let mut durable = DurableRing::with_partitions(48, "--lease 5s").await;
+        durable.crash(&["w3"]);
+        durable.increment(ALL_KEYS, "without-w3").await;
+
+        durable.crash(&["w2"]);
+        durable.wait_until_alone("w1").await;
+        let sent_before = full_sync_bytes(&durable, "w1").await;
+
+        let folder = durable.ring.folder_of("w2");
+        std::fs::write(folder.join("boot_id"), "").unwrap();
+        std::fs::write(folder.join("slow-snapshot"), "").unwrap();
+
+        let sources = ["tests/processes/workers/stateful/reboot.c", "tests/processes/data_dir/disk_faults.c"];
+        let mut command = durable.command("w2");
+        command.env("LD_PRELOAD", std::env::join_paths(sources.map(preload::build)).unwrap());
+        command.env("REBOOT_ID_FILE", folder.join("boot_id")).env("REBOOT_SECONDS_AHEAD", "0");
+        command.env("DISK_FAULTS", &folder).env("DISK_FAULTS_DATA", durable.data_dir("w2"));
+        durable.ring.cluster.spawn_command("w2", command);
+
+        eventually(LIMIT, "a full sync has begun", || async {
+            (full_sync_bytes(&durable, "w1").await > sent_before).then_some(()).ok_or("nothing is sent")
+        })
+        .await;
+
+        durable.crash(&["w1", "w2"]);
+        std::fs::remove_dir_all(durable.data_dir("w1")).unwrap();
+
+        for name in NODES {
+            durable.spawn(name);
+        }
+
+        assert_eq!(durable.increment(ALL_KEYS, "check").await, [2; ALL_KEYS]);
+    }
+
+    async fn full_sync_bytes(durable: &DurableRing, name: &str) -> u64 {
+        let metrics = get(durable.ring.node(name), "/metrics").await.text();
+        let sent = metrics.lines().find(|line| line.starts_with("nats_ring_copied_bytes_total")).unwrap();
+
+        sent.rsplit(' ').next().unwrap().parse().unwrap()
     }
 }

@@ -1,0 +1,206 @@
+//! The boot clocks of the ring's machines, which this process keeps running when a machine stops. Does no I/O.
+//!
+//! A node dates its files by its boot clock, and a reboot ends that clock. The node then asks the others what the clock
+//! would read now, and so knows the age of its files whatever its wall clock says. See `replication::clock_exchange`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::types::{HostClocks, NodeName, Time};
+
+/// How long a clock is kept after its machine has last read it. Two clocks drift apart by under a second in this time.
+const RETENTION: Duration = Duration::from_secs(60 * 60);
+/// Keeps a list of all readings well below the smallest `max_payload`.
+const CLOCKS_MAX: usize = 256;
+
+/// What a boot clock showed to its own node. The order of the fields is part of the wire format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct ClockReading {
+    pub(in crate::node) node: NodeName,
+    pub(in crate::node) boot_id: String,
+    pub(in crate::node) since_boot_ms: u64,
+    /// It leaves out the time that the reading has spent in messages, so that no deadline becomes early.
+    pub(in crate::node) age_ms: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct KeptClock {
+    since_boot_ms: u64,
+    /// On this machine's boot clock.
+    read_at: Time,
+}
+
+#[derive(Debug)]
+pub(in crate::node) struct BootClocks {
+    node: NodeName,
+    machine: Arc<dyn HostClocks>,
+    /// By node and boot ID. Nodes on one machine can be in different time namespaces.
+    kept: Mutex<BTreeMap<(NodeName, String), KeptClock>>,
+}
+
+impl BootClocks {
+    pub(in crate::node) fn new(node: NodeName, machine: Arc<dyn HostClocks>) -> Self {
+        Self { node, machine, kept: Mutex::default() }
+    }
+
+    /// This node's own clock, and all that it keeps.
+    pub(in crate::node) fn readings(&self) -> Vec<ClockReading> {
+        let now = self.machine.now();
+        let own = ClockReading {
+            node: self.node.clone(),
+            boot_id: self.machine.boot_id(),
+            since_boot_ms: self.machine.since_boot_ms(),
+            age_ms: 0,
+        };
+
+        let kept = self.kept.lock();
+        let others = kept.iter().map(|((node, boot_id), clock)| ClockReading {
+            node: node.clone(),
+            boot_id: boot_id.clone(),
+            since_boot_ms: clock.since_boot_ms,
+            age_ms: clock.age_ms(now),
+        });
+
+        others.chain([own]).collect()
+    }
+
+    /// Keeps those of a peer's readings that are newer than the known ones.
+    pub(in crate::node) fn learn(&self, readings: Vec<ClockReading>) {
+        let now = self.machine.now();
+        let own_boot_id = self.machine.boot_id();
+        let mut kept = self.kept.lock();
+
+        for ClockReading { node, boot_id, since_boot_ms, age_ms } in readings {
+            if boot_id.is_empty() || (node == self.node && boot_id == own_boot_id) {
+                continue;
+            }
+
+            let clock = KeptClock { since_boot_ms, read_at: now - Duration::from_millis(age_ms) };
+            let known = kept.entry((node, boot_id)).or_insert(clock);
+
+            // The same reading seems newer each time that it has been passed on.
+            if clock.since_boot_ms != known.since_boot_ms && clock.read_at > known.read_at {
+                *known = clock;
+            }
+        }
+
+        kept.retain(|_, clock| now.since(clock.read_at) <= RETENTION);
+
+        while kept.len() > CLOCKS_MAX {
+            let oldest = kept.values().map(|clock| clock.read_at).min();
+            kept.retain(|_, clock| Some(clock.read_at) > oldest);
+        }
+    }
+
+    /// What the clock of an earlier boot of this node's machine would read now.
+    pub(super) fn since_earlier_boot_ms(&self, boot_id: &str) -> Option<u64> {
+        let now = self.machine.now();
+        let clock = *self.kept.lock().get(&(self.node.clone(), boot_id.to_owned()))?;
+        let is_recent = now.since(clock.read_at) <= RETENTION;
+
+        is_recent.then(|| clock.since_boot_ms.saturating_add(clock.age_ms(now)))
+    }
+
+    pub(super) fn knows_earlier_boot(&self) -> bool {
+        self.kept.lock().keys().any(|(node, _)| *node == self.node)
+    }
+}
+
+impl KeptClock {
+    fn age_ms(self, now: Time) -> u64 {
+        u64::try_from(now.since(self.read_at).as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+    use crate::types::Clock;
+
+    const DAY_MS: u64 = 86_400_000;
+
+    /// A machine that had been up for `offset_ms` when the shared time was zero.
+    #[derive(Debug)]
+    struct Host {
+        boot_id: &'static str,
+        offset_ms: u64,
+        time_ms: Arc<AtomicU64>,
+    }
+
+    impl Clock for Host {
+        fn now(&self) -> Time {
+            Time::ZERO + Duration::from_millis(self.offset_ms + self.time_ms.load(Ordering::Relaxed))
+        }
+    }
+
+    impl HostClocks for Host {
+        fn boot_id(&self) -> String {
+            self.boot_id.to_owned()
+        }
+
+        fn wall_clock_ms(&self) -> u64 {
+            0
+        }
+    }
+
+    fn clocks(node: &str, boot_id: &'static str, days_up: u64, time_ms: &Arc<AtomicU64>) -> BootClocks {
+        let host = Host { boot_id, offset_ms: days_up * DAY_MS, time_ms: Arc::clone(time_ms) };
+
+        BootClocks::new(NodeName::new(node).unwrap(), Arc::new(host))
+    }
+
+    #[test]
+    fn a_clock_runs_on_in_the_peers_for_an_hour() {
+        let time_ms = Arc::default();
+        let [a, b, c] = [("a", 1), ("b", 2), ("c", 3)].map(|(node, days_up)| clocks(node, "first", days_up, &time_ms));
+        b.learn(a.readings());
+
+        time_ms.store(5_000, Ordering::Relaxed);
+        c.learn(b.readings());
+
+        time_ms.store(90_000, Ordering::Relaxed);
+        let rebooted = clocks("a", "second", 9, &time_ms);
+        rebooted.learn(c.readings());
+
+        assert_eq!(rebooted.since_earlier_boot_ms("first"), Some(DAY_MS + 90_000));
+        assert_eq!(rebooted.since_earlier_boot_ms("other"), None);
+
+        time_ms.store(3_600_001, Ordering::Relaxed);
+        assert_eq!(rebooted.since_earlier_boot_ms("first"), None);
+    }
+
+    #[test]
+    fn a_reading_that_returns_from_a_peer_does_not_fall_behind() {
+        let time_ms = Arc::default();
+        let a = clocks("a", "second", 9, &time_ms);
+        let b = clocks("b", "first", 2, &time_ms);
+        a.learn(clocks("a", "first", 1, &time_ms).readings());
+
+        for (from, to) in [(&a, &b), (&b, &a)] {
+            let readings = from.readings();
+            time_ms.fetch_add(400, Ordering::Relaxed);
+            to.learn(readings);
+        }
+
+        assert_eq!(a.since_earlier_boot_ms("first"), Some(DAY_MS + 800));
+    }
+
+    #[test]
+    fn only_the_newest_clocks_are_kept() {
+        let a = clocks("a", "last", 9, &Arc::default());
+        let reading =
+            |age_ms: u64| ClockReading { node: a.node.clone(), boot_id: age_ms.to_string(), since_boot_ms: 0, age_ms };
+
+        a.learn((0..1000).map(reading).collect());
+
+        assert_eq!(a.readings().len(), CLOCKS_MAX + 1);
+        assert_eq!(a.since_earlier_boot_ms("255"), Some(255));
+    }
+}

@@ -527,6 +527,21 @@ guards! {
     ///
     /// Without it: each reboot erases intact replicas for a full sync.
     PeersKeepClocks = "peers-keep-clocks",
+    /// A node creates no stateful ring while its directory has that ring's files under another name
+    /// (`node::membership::meta`).
+    ///
+    /// Without it: a renamed node serves an empty ring beside its own files.
+    NoRingBesideFiles = "no-ring-beside-files",
+    /// The files of an earlier stateful ring replace a new ring that has changed nothing
+    /// (`node::membership::rivalry`).
+    ///
+    /// Without it: an empty node that starts first displaces all saved state.
+    UnusedRingGivesWay = "unused-ring-gives-way",
+    /// A new stateful ring that has changed something stops when the earlier one returns
+    /// (`node::membership::rivalry`).
+    ///
+    /// Without it: the new ring's acknowledged calls vanish.
+    UsedRingStops = "used-ring-stops",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -190,6 +190,9 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::RebootedGivesWay, ByDisks),
     (Guard::QuorumByDefault, ByDisks),
     (Guard::PeersKeepClocks, ByDisks),
+    (Guard::NoRingBesideFiles, ByTest),
+    (Guard::UnusedRingGivesWay, ByTest),
+    (Guard::UsedRingStops, ByTest),
 ];
 
 /// A seed that fails without the guards and passes with them.

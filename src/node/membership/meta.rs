@@ -291,7 +291,7 @@ async fn agree_voiding(
 /// A stateful node without files of its own leaves it to a node with files to create the ring.
 async fn ensure_no_saved_state(parts: &NodeParts) -> Result<(), MetaError> {
     let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
-    if !has_state || parts.process.is_simulated() || last_ring(parts).await.is_some() {
+    if !has_state || !guard::holds(Guard::NoRingBesideFiles) || last_ring(parts).await.is_some() {
         return Ok(());
     }
 

@@ -7,6 +7,7 @@ use uuid::Uuid;
 use super::meta::MetaError;
 use crate::coord::{CasError, Key, Record, Revision, RingConfig, Rival, WatchScope, read_records};
 use crate::node::base::NodeParts;
+use crate::types::guard::{Guard, holds};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -19,7 +20,9 @@ pub(super) async fn contest(parts: &NodeParts, earlier: Uuid, is_related: bool) 
     let (revision, mut config) = read_config(parts).await?;
     let succession = config.succession.clone();
 
-    if succession.abandoned.contains(&earlier) || !(is_related || succession.is_unused) {
+    let gives_way = succession.is_unused && holds(Guard::UnusedRingGivesWay);
+
+    if succession.abandoned.contains(&earlier) || !(is_related || gives_way) {
         return Ok(false);
     }
 
@@ -30,7 +33,11 @@ pub(super) async fn contest(parts: &NodeParts, earlier: Uuid, is_related: bool) 
         write_config(parts, revision, config).await?;
     }
 
-    if succession.is_unused { Ok(true) } else { Err(MetaError::TwoRings { node: rival.node }) }
+    if !succession.is_unused && holds(Guard::UsedRingStops) {
+        return Err(MetaError::TwoRings { node: rival.node });
+    }
+
+    Ok(true)
 }
 
 async fn read_config(parts: &NodeParts) -> Result<(Revision, RingConfig), MetaError> {

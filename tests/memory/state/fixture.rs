@@ -1,5 +1,6 @@
 //! A stateful ring whose handler follows a script in each request, and records its runs.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -341,7 +342,7 @@ pub struct Fixture {
     pub handler: Scripted,
     /// Unless this is false, the nodes sync if they have logs.
     pub syncs: bool,
-    _data_dir: Option<tempfile::TempDir>,
+    data_dir: Option<tempfile::TempDir>,
 }
 
 impl Fixture {
@@ -356,7 +357,7 @@ impl Fixture {
             running_jobs: Arc::default(),
         };
 
-        Self { ring, handler, syncs: true, _data_dir: None }
+        Self { ring, handler, syncs: true, data_dir: None }
     }
 
     /// A ring without nodes.
@@ -371,7 +372,12 @@ impl Fixture {
         let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
         let builder = TestRing::builder().partitions(partitions).rejoin_settings(rejoin).keep_every(Some(SECOND * 20));
 
-        Self { _data_dir: Some(folder), ..Self::with(builder) }
+        Self { data_dir: Some(folder), ..Self::with(builder) }
+    }
+
+    /// All nodes share it.
+    pub fn data_dir(&self) -> &Path {
+        self.data_dir.as_ref().unwrap().path()
     }
 
     /// Three nodes with one partition.

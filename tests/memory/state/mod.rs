@@ -10,6 +10,7 @@ mod job_crashes;
 mod job_grace;
 mod jobs;
 mod limits;
+mod lost_metadata;
 mod messages;
 mod moves;
 mod named_timers;

@@ -195,6 +195,7 @@ impl NodeParts {
             copying: Default::default(),
             returning: Default::default(),
             queries: Vec::new(),
+            learns_boot_clocks: false,
         }
     }
 }

@@ -14,6 +14,8 @@ use crate::types::{HostClocks, NodeName, Time};
 
 /// How long a clock is kept after its machine has last read it. Two clocks drift apart by under a second in this time.
 const RETENTION: Duration = Duration::from_secs(60 * 60);
+/// Two readings of one clock differ by no more than the drift and a few messages, unless a machine was paused.
+const DIFFERENCE_MAX_MS: u64 = 3000;
 /// Keeps a list of all readings well below the smallest `max_payload`.
 const CLOCKS_MAX: usize = 256;
 
@@ -25,6 +27,8 @@ pub(in crate::node) struct ClockReading {
     pub(in crate::node) since_boot_ms: u64,
     /// It leaves out the time that the reading has spent in messages, so that no deadline becomes early.
     pub(in crate::node) age_ms: u64,
+    /// Whether two nodes have kept this clock differently.
+    pub(in crate::node) is_disputed: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +36,7 @@ struct KeptClock {
     since_boot_ms: u64,
     /// On this machine's boot clock.
     read_at: Time,
+    is_disputed: bool,
 }
 
 #[derive(Debug)]
@@ -55,6 +60,7 @@ impl BootClocks {
             boot_id: self.machine.boot_id(),
             since_boot_ms: self.machine.since_boot_ms(),
             age_ms: 0,
+            is_disputed: false,
         };
 
         let kept = self.kept.lock();
@@ -63,6 +69,7 @@ impl BootClocks {
             boot_id: boot_id.clone(),
             since_boot_ms: clock.since_boot_ms,
             age_ms: clock.age_ms(now),
+            is_disputed: clock.is_disputed,
         });
 
         others.chain([own]).collect()
@@ -74,18 +81,16 @@ impl BootClocks {
         let own_boot_id = self.machine.boot_id();
         let mut kept = self.kept.lock();
 
-        for ClockReading { node, boot_id, since_boot_ms, age_ms } in readings {
+        for ClockReading { node, boot_id, since_boot_ms, age_ms, is_disputed } in readings {
             if boot_id.is_empty() || (node == self.node && boot_id == own_boot_id) {
                 continue;
             }
 
-            let clock = KeptClock { since_boot_ms, read_at: now - Duration::from_millis(age_ms) };
+            let clock = KeptClock { since_boot_ms, read_at: now - Duration::from_millis(age_ms), is_disputed };
             let known = kept.entry((node, boot_id)).or_insert(clock);
+            let is_firsthand = age_ms == 0;
 
-            // The same reading seems newer each time that it has been passed on.
-            if clock.since_boot_ms != known.since_boot_ms && clock.read_at > known.read_at {
-                *known = clock;
-            }
+            *known = if is_firsthand { clock } else { known.merge(clock, now) };
         }
 
         kept.retain(|_, clock| now.since(clock.read_at) <= RETENTION);
@@ -102,7 +107,7 @@ impl BootClocks {
         let clock = *self.kept.lock().get(&(self.node.clone(), boot_id.to_owned()))?;
         let is_recent = now.since(clock.read_at) <= RETENTION;
 
-        is_recent.then(|| clock.since_boot_ms.saturating_add(clock.age_ms(now)))
+        (is_recent && !clock.is_disputed).then(|| clock.reading_ms(now))
     }
 
     pub(super) fn knows_earlier_boot(&self) -> bool {
@@ -111,6 +116,20 @@ impl BootClocks {
 }
 
 impl KeptClock {
+    fn merge(self, other: Self, now: Time) -> Self {
+        let differs = self.reading_ms(now).abs_diff(other.reading_ms(now)) > DIFFERENCE_MAX_MS;
+        let is_disputed = self.is_disputed || other.is_disputed || differs;
+
+        // Not by `read_at`, because the same reading seems newer each time that it has been passed on.
+        let newer = if other.since_boot_ms > self.since_boot_ms { other } else { self };
+
+        Self { is_disputed, ..newer }
+    }
+
+    fn reading_ms(self, now: Time) -> u64 {
+        self.since_boot_ms.saturating_add(self.age_ms(now))
+    }
+
     fn age_ms(self, now: Time) -> u64 {
         u64::try_from(now.since(self.read_at).as_millis()).unwrap_or(u64::MAX)
     }
@@ -193,10 +212,35 @@ mod tests {
     }
 
     #[test]
+    fn a_clock_that_a_paused_machine_has_kept_is_not_used() {
+        let [time_ms, paused_time_ms] = [Arc::default(), Arc::default()];
+        let b = clocks("b", "first", 2, &time_ms);
+        let paused = clocks("c", "first", 3, &paused_time_ms);
+
+        for peer in [&b, &paused] {
+            peer.learn(clocks("a", "first", 1, &time_ms).readings());
+        }
+
+        time_ms.store(600_000, Ordering::Relaxed);
+        paused_time_ms.store(10_000, Ordering::Relaxed);
+        b.learn(paused.readings());
+
+        let rebooted = clocks("a", "second", 9, &time_ms);
+        rebooted.learn(b.readings());
+
+        assert_eq!(rebooted.since_earlier_boot_ms("first"), None);
+    }
+
+    #[test]
     fn only_the_newest_clocks_are_kept() {
         let a = clocks("a", "last", 9, &Arc::default());
-        let reading =
-            |age_ms: u64| ClockReading { node: a.node.clone(), boot_id: age_ms.to_string(), since_boot_ms: 0, age_ms };
+        let reading = |age_ms: u64| ClockReading {
+            node: a.node.clone(),
+            boot_id: age_ms.to_string(),
+            since_boot_ms: 0,
+            is_disputed: false,
+            age_ms,
+        };
 
         a.learn((0..1000).map(reading).collect());
 

@@ -477,12 +477,12 @@ mod tests {
         let version = Some(Version { epoch: Epoch::new(2), sequence: 7 });
         let promised = RecoveryResponse::Promised { version, has_rebooted: false, is_from_fallback: true };
         let node = crate::types::NodeName::new("n").unwrap();
-        let reading = ClockReading { node, boot_id: "b".to_owned(), since_boot_ms: 7, age_ms: 5 };
+        let reading = ClockReading { node, boot_id: "b".to_owned(), since_boot_ms: 7, age_ms: 5, is_disputed: false };
         for (response, body) in [
             (promised, &b"\x00\x01\x02\x07\x00\x01"[..]),
             (RecoveryResponse::Saved, b"\x01"),
             (RecoveryResponse::NotDone, b"\x02"),
-            (RecoveryResponse::Clocks(vec![reading]), b"\x03\x01\x01n\x01b\x07\x05"),
+            (RecoveryResponse::Clocks(vec![reading]), b"\x03\x01\x01n\x01b\x07\x05\x00"),
         ] {
             let message = encode_recovery(&response).unwrap();
 

@@ -345,11 +345,11 @@ impl Machine {
         members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
-    /// Whether every member that has not left acknowledges only synced writes.
+    /// Whether every member of the plan acknowledges only synced writes. No other node can own a partition.
     pub(crate) fn all_members_sync(&self) -> bool {
-        let mut members = self.state.view.members.values().map(|seen| &seen.record);
+        let syncs = |id: &NodeId| self.facts_of(&id.node).is_none_or(|facts| facts.service.syncs());
 
-        members.all(|member| member.state == MemberState::Left || member.facts.service.syncs())
+        self.planned_members().all(syncs)
     }
 
     /// The members of the plan.

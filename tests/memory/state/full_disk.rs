@@ -195,3 +195,24 @@ async fn the_paused_log_of_a_node_that_syncs_is_outdated_if_the_owner_does_not()
 
     assert_eq!(fixture.add("bob").await, 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_crashed_member_that_did_not_sync_does_not_outdate_the_paused_logs() {
+    let fixture = Fixture::with_data_dir(1);
+    fixture.service().sync(false).start_in(&fixture.ring, "c").await.unwrap();
+    fixture.start(&["a", "b"]).await;
+
+    fixture.ring.crash("c").await;
+    fixture.ring.advance(SECOND * 30).await;
+    assert_eq!(fixture.add("bob").await, 1);
+
+    for name in ["a", "b"] {
+        fixture.ring.node(name).set_disk_full(true);
+    }
+
+    fixture.run("other", json!({"add": 1})).await.unwrap_err();
+    fixture.crash_all().await;
+    fixture.start(&["a", "b"]).await;
+
+    assert_eq!(fixture.add("bob").await, 2);
+}

@@ -107,8 +107,8 @@ impl MetadataBackup {
 
             let owner_was_live = claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
 
-            // The store may have moved on since, so a restored claim must not vouch for eligible nodes or a last write.
-            let claim = claim.with_set(claim.replicas.clone(), Vec::new());
+            // The store may have moved on since, so a restored claim must not vouch for a last write.
+            let claim = claim.with_set(claim.replicas.clone(), claim.eligible.clone());
             self.claims.insert(*partition, KnownClaim { claim, owner_was_live });
         }
     }

@@ -164,7 +164,18 @@ impl View {
 
     /// The nodes outside the partition's in-sync set that have every acknowledged write.
     pub(crate) fn eligible(&self, partition: PartitionId) -> &[NodeId] {
-        self.claims.get(&partition).map_or(&[], |seen| &seen.record.eligible)
+        let Some(claim) = self.claims.get(&partition).map(|seen| &seen.record) else { return &[] };
+        let is_restored = self.plan.as_ref().is_some_and(|plan| claim.generation < plan.record.generation);
+        let is_forgotten = |id: &NodeId| self.members.get(&id.node).is_some_and(|seen| seen.record.is_forgotten());
+
+        // A restored claim's members may have acknowledged more since, and only an operator can give that up.
+        let is_given_up = || !claim.replicas.is_empty() && claim.replicas.iter().all(is_forgotten);
+
+        if is_restored && !is_given_up() {
+            return &[];
+        }
+
+        &claim.eligible
     }
 
     /// The members of the partition's in-sync set, then its eligible nodes.

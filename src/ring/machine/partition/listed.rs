@@ -88,18 +88,10 @@ impl<'a> Listed<'a> {
     pub(super) fn if_protected(state: &'a MachineState, partition: PartitionId) -> Option<Self> {
         let listed = Self::of(state, partition)?;
         let is_current = listed.claim.generation == state.identity.generation;
-        let is_current = is_current || listed.has_only_eligible_nodes();
-        let has_choice = listed.claim.replicas.len() > 1 || !state.view.eligible(partition).is_empty();
+        let has_eligible_nodes = !state.view.eligible(partition).is_empty();
+        let has_choice = has_eligible_nodes || (is_current && listed.claim.replicas.len() > 1);
 
-        (is_current && has_choice && eligibility::replicas_needed(state) > 1).then_some(listed)
-    }
-
-    /// Whether an operator has forgotten all members, and so has given up any write that a restored claim does not show.
-    fn has_only_eligible_nodes(&self) -> bool {
-        let view = &self.state.view;
-        let is_forgotten = |id: &NodeId| view.members.get(&id.node).is_some_and(|seen| seen.record.is_forgotten());
-
-        !self.claim.eligible.is_empty() && self.claim.replicas.iter().all(is_forgotten)
+        (has_choice && eligibility::replicas_needed(state) > 1).then_some(listed)
     }
 
     fn add(&mut self, id: &'a NodeId) {

@@ -422,6 +422,8 @@ pub(crate) struct RingDetails {
     pub(crate) members: Vec<(NodeName, MemberFacts)>,
     /// The operator's choices, if a node has returned with the files of an earlier ring.
     pub(crate) dispute: Option<String>,
+    /// Whether the user has chosen no consistency level.
+    pub(crate) follows_size: bool,
 }
 
 #[cfg(feature = "cli")]
@@ -436,6 +438,7 @@ impl Admin {
             below_consistency: overview::below_consistency(&view),
             members: with_facts.collect(),
             dispute: view.rival().map(crate::coord::describe_dispute),
+            follows_size: view.config.iter().flatten().all(crate::coord::RingConfig::follows_size),
         };
 
         Ok((overview::overview(&self.bucket.ring, &view, &observation), details))

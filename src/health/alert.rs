@@ -157,7 +157,9 @@ impl AlertKind {
 
     const fn hint(self) -> &'static str {
         match self {
-            Self::PartitionsUnavailable => "'nats-ring status' says which nodes to start, and what else you can do",
+            Self::PartitionsUnavailable => {
+                "'nats-ring status' says which nodes to start or repair, and what else you can do"
+            }
             Self::ClusterUnhealthy => "find the evicted nodes with 'nats-ring nodes' and restart them",
             Self::SplitBrainRisk => {
                 "restart any failed node, or add one in a third zone; if two zones are disconnected, neither has a quorum"

@@ -27,6 +27,8 @@ pub(crate) struct DurabilityEvidence<'a> {
     /// The live ones.
     pub(crate) nodes: BTreeMap<&'a NodeName, Storage>,
     pub(crate) settings: ReplicationSettings,
+    /// Whether the ring raises its level by itself.
+    pub(crate) follows_size: bool,
     /// The in-sync replicas of the partition that has the fewest. One that is not served has none.
     pub(crate) fewest_replicas: usize,
     pub(crate) alerts: &'a [Alert],
@@ -97,7 +99,7 @@ impl DurabilityEvidence<'_> {
             return missing;
         }
 
-        if self.settings.consistency == Consistency::Eventual {
+        if self.settings.consistency == Consistency::Eventual && !self.follows_size {
             missing.push(self.advise_command("consistency quorum"));
         }
 
@@ -159,6 +161,7 @@ mod tests {
                 on_loss: OnLoss::Wait,
                 ..Default::default()
             },
+            follows_size: false,
             fewest_replicas: 3,
             alerts: &[],
         };
@@ -187,6 +190,16 @@ mod tests {
         let steps = "run 'nats-ring consistency quorum --platform shop'; run 'nats-ring on-loss wait --platform shop'";
 
         assert!(text.ends_with(steps), "{text}");
+    }
+
+    #[test]
+    fn a_level_that_will_rise_by_itself_needs_no_command() {
+        let text = describe(|ring, _, _| {
+            ring.settings.consistency = Consistency::Eventual;
+            ring.follows_size = true;
+        });
+
+        assert!(!text.contains("For production"), "{text}");
     }
 
     #[test]

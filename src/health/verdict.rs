@@ -141,6 +141,13 @@ impl HealthEvidence<'_> {
             reasons.push("the service is down on every node".to_owned());
         }
 
+        // Only this alert shows whether the failing logs leave too few that work.
+        let find_active =
+            |kind: AlertKind| self.alerts.iter().find(|alert| alert.is_active() && alert.name == kind.name());
+        if reasons.is_empty() && find_active(AlertKind::KeepFailing).is_some() {
+            reasons.extend(find_active(AlertKind::PartitionsUnavailable).map(|alert| alert.detail.clone()));
+        }
+
         reasons
     }
 

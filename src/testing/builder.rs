@@ -109,6 +109,14 @@ impl TestRingBuilder {
         self
     }
 
+    /// Sets the policy with which a node creates the ring. A real stateful node with files has `Wait`.
+    #[must_use]
+    #[cfg_attr(feature = "internals", visibility::make(pub))]
+    pub(crate) fn on_loss(mut self, policy: crate::types::OnLoss) -> Self {
+        self.node.initial_settings.on_loss = Some(policy);
+        self
+    }
+
     /// Makes running nodes persist their replicas at this interval, in the real directory [`RejoinSettings::keep`].
     #[must_use]
     pub fn keep_every(mut self, interval: Option<Duration>) -> Self {

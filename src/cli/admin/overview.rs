@@ -633,6 +633,7 @@ mod tests {
             reports: NodeReports::default(),
             health: crate::health::Health::default(),
             below_consistency: 0,
+            follows_size: false,
             members: Vec::new(),
             stored_stream: None,
             request_failures: Vec::new(),

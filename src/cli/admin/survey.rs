@@ -38,6 +38,8 @@ pub(super) struct RingSurvey {
     pub(super) health: Health,
     /// Partitions that have an owner, but too few in-sync replicas for the ring's consistency level.
     pub(super) below_consistency: usize,
+    /// Whether the user has chosen no consistency level.
+    pub(super) follows_size: bool,
     /// The facts that each live member announces.
     pub(super) members: Vec<(NodeName, MemberFacts)>,
     /// A stream that captures the ring's subjects, and the owners that do not respond.
@@ -132,6 +134,7 @@ impl RingSurvey {
             may_query_nodes,
             health,
             below_consistency,
+            follows_size: details.follows_size,
             members: details.members,
             request_failures,
             stored_stream: None,
@@ -202,6 +205,7 @@ impl RingSurvey {
             ring: &self.overview.ring,
             nodes,
             settings: ReplicationSettings { replicas, consistency, on_loss },
+            follows_size: self.follows_size,
             fewest_replicas: self.overview.partitions.iter().map(count_replicas).min()?,
             alerts: &self.health.alerts,
         };

@@ -212,7 +212,10 @@ fn durability_of(ring: &Ring, status: &Status, alerts: &[Alert]) -> Option<Durab
     let count_replicas = |partition| if status.is_served(partition) { partition.replicas.len() } else { 0 };
     let fewest_replicas = status.partitions.iter().map(count_replicas).min()?;
 
-    DurabilityEvidence { ring: &status.ring, nodes, settings: status.rules, fewest_replicas, alerts }.durability()
+    let follows_size = ring.follows_size();
+
+    DurabilityEvidence { ring: &status.ring, nodes, settings: status.rules, follows_size, fewest_replicas, alerts }
+        .durability()
 }
 
 fn hide_details(alerts: &mut [Alert], members: &mut [ReportingMember<'_>]) {

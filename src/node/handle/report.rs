@@ -67,6 +67,12 @@ impl Ring {
         self.shared_machine().map(|machine| machine.lock().config()).unwrap_or_default()
     }
 
+    /// Whether the user has chosen no consistency level.
+    #[cfg(feature = "http")]
+    pub(crate) fn follows_size(&self) -> bool {
+        self.shared_machine().is_none_or(|machine| machine.lock().follows_size())
+    }
+
     /// If the partition has no replica that can take over, what it waits for. Otherwise `None`.
     #[cfg(feature = "http")]
     pub(crate) fn waits(&self, partition: PartitionId) -> Option<LossWait> {

@@ -76,7 +76,7 @@ impl BootClocks {
     }
 
     /// Keeps those of a peer's readings that are newer than the known ones.
-    pub(in crate::node) fn learn(&self, readings: Vec<ClockReading>) {
+    pub(in crate::node) fn learn(&self, peer: &NodeName, readings: Vec<ClockReading>) {
         let now = self.machine.now();
         let own_boot_id = self.machine.boot_id();
         let mut kept = self.kept.lock();
@@ -86,9 +86,9 @@ impl BootClocks {
                 continue;
             }
 
+            let is_firsthand = node == *peer && age_ms == 0;
             let clock = KeptClock { since_boot_ms, read_at: now - Duration::from_millis(age_ms), is_disputed };
             let known = kept.entry((node, boot_id)).or_insert(clock);
-            let is_firsthand = age_ms == 0;
 
             *known = if is_firsthand { clock } else { known.merge(clock, now) };
         }
@@ -175,18 +175,24 @@ mod tests {
         BootClocks::new(NodeName::new(node).unwrap(), Arc::new(host))
     }
 
+    impl BootClocks {
+        fn ask(&self, peer: &Self) {
+            self.learn(&peer.node, peer.readings());
+        }
+    }
+
     #[test]
     fn a_clock_runs_on_in_the_peers_for_an_hour() {
         let time_ms = Arc::default();
         let [a, b, c] = [("a", 1), ("b", 2), ("c", 3)].map(|(node, days_up)| clocks(node, "first", days_up, &time_ms));
-        b.learn(a.readings());
+        b.ask(&a);
 
         time_ms.store(5_000, Ordering::Relaxed);
-        c.learn(b.readings());
+        c.ask(&b);
 
         time_ms.store(90_000, Ordering::Relaxed);
         let rebooted = clocks("a", "second", 9, &time_ms);
-        rebooted.learn(c.readings());
+        rebooted.ask(&c);
 
         assert_eq!(rebooted.since_earlier_boot_ms("first"), Some(DAY_MS + 90_000));
         assert_eq!(rebooted.since_earlier_boot_ms("other"), None);
@@ -200,15 +206,16 @@ mod tests {
         let time_ms = Arc::default();
         let a = clocks("a", "second", 9, &time_ms);
         let b = clocks("b", "first", 2, &time_ms);
-        a.learn(clocks("a", "first", 1, &time_ms).readings());
+        a.ask(&clocks("a", "first", 1, &time_ms));
+        time_ms.store(100, Ordering::Relaxed);
 
         for (from, to) in [(&a, &b), (&b, &a)] {
             let readings = from.readings();
             time_ms.fetch_add(400, Ordering::Relaxed);
-            to.learn(readings);
+            to.learn(&from.node, readings);
         }
 
-        assert_eq!(a.since_earlier_boot_ms("first"), Some(DAY_MS + 800));
+        assert_eq!(a.since_earlier_boot_ms("first"), Some(DAY_MS + 900));
     }
 
     #[test]
@@ -218,15 +225,15 @@ mod tests {
         let paused = clocks("c", "first", 3, &paused_time_ms);
 
         for peer in [&b, &paused] {
-            peer.learn(clocks("a", "first", 1, &time_ms).readings());
+            peer.ask(&clocks("a", "first", 1, &time_ms));
         }
 
         time_ms.store(600_000, Ordering::Relaxed);
         paused_time_ms.store(10_000, Ordering::Relaxed);
-        b.learn(paused.readings());
+        b.ask(&paused);
 
         let rebooted = clocks("a", "second", 9, &time_ms);
-        rebooted.learn(b.readings());
+        rebooted.ask(&b);
 
         assert_eq!(rebooted.since_earlier_boot_ms("first"), None);
     }
@@ -242,7 +249,7 @@ mod tests {
             age_ms,
         };
 
-        a.learn((0..1000).map(reading).collect());
+        a.learn(&a.node, (0..1000).map(reading).collect());
 
         assert_eq!(a.readings().len(), CLOCKS_MAX + 1);
         assert_eq!(a.since_earlier_boot_ms("255"), Some(255));

@@ -17,7 +17,7 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Returns the peers that have responded.
 pub(in crate::node) async fn learn_clocks(parts: &NodeParts, clocks: &BootClocks, peers: Vec<NodeId>) -> Vec<NodeId> {
     let learn_from = async |peer: NodeId| {
-        clocks.learn(request_readings(parts, &peer).await?);
+        clocks.learn(&peer.node, request_readings(parts, &peer).await?);
         tracing::debug!("learned the boot clock of {}", peer.node);
 
         Some(peer)

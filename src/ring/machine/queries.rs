@@ -252,7 +252,7 @@ impl Machine {
         let running = plan.members.len();
 
         if running >= needed {
-            return None;
+            return self.describe_failing_logs(needed);
         }
 
         let shortage = format!("consistency {level} needs {needed} nodes, but the ring has {running}");
@@ -265,6 +265,20 @@ impl Machine {
         }
 
         Some(format!("{shortage}; start {stopped}, or run 'nats-ring forget NODE' for each that will not return"))
+    }
+
+    /// A ring that syncs acknowledges no change while fewer than `needed` logs work.
+    fn describe_failing_logs(&self, needed: usize) -> Option<String> {
+        let names = self.planned_members().map(|id| &id.node);
+        let (failing, working): (Vec<_>, Vec<_>) =
+            names.partition(|node| self.state.coordination.failing_logs.contains(*node));
+
+        if working.len() >= needed || !self.all_members_sync() {
+            return None;
+        }
+
+        let failing = Vec::from_iter(failing.into_iter().map(NodeName::as_str)).join(", ");
+        Some(format!("changes are rejected until these nodes can write to their disks: {failing}"))
     }
 
     /// On the coordinator, describes the nodes that keep failing soon after they start, if there are any.
@@ -311,6 +325,12 @@ impl Machine {
     /// The ring configuration in force.
     pub(crate) fn config(&self) -> RingConfig {
         self.state.view.config_in_force()
+    }
+
+    /// Whether the user has chosen no consistency level.
+    #[cfg(feature = "http")]
+    pub(crate) fn follows_size(&self) -> bool {
+        self.state.view.config.as_ref().is_none_or(|seen| seen.record.follows_size())
     }
 
     /// Whether the node's last seen lease is marked as evicted.

@@ -367,10 +367,14 @@ impl Fixture {
 
     /// A ring without nodes, which will have write-ahead logs.
     pub fn with_data_dir(partitions: u16) -> Self {
+        Self::with_data_dir_and(TestRing::builder().partitions(partitions))
+    }
+
+    pub fn with_data_dir_and(builder: TestRingBuilder) -> Self {
         // Prefer tmpfs, because files are synced every simulated second.
         let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
-        let builder = TestRing::builder().partitions(partitions).rejoin_settings(rejoin).keep_every(Some(SECOND * 20));
+        let builder = builder.rejoin_settings(rejoin).keep_every(Some(SECOND * 20));
 
         Self { data_dir: Some(folder), ..Self::with(builder) }
     }

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use nats_ring::internals::types::guard::{Guard, without};
+use nats_ring::testing::TestRing;
+use nats_ring::types::OnLoss;
 
 use super::fixture::{Fixture, SECOND, THREE};
 
@@ -14,7 +16,7 @@ const HEAD_START_SECONDS: u32 = 300;
 
 /// The stopped ring has counted to 2.
 async fn after_metadata_loss() -> Fixture {
-    let fixture = Fixture::with_data_dir(1);
+    let fixture = Fixture::with_data_dir_and(TestRing::builder().partitions(1).on_loss(OnLoss::Wait));
     fixture.start(&THREE).await;
     fixture.add(KEY).await;
     fixture.add(KEY).await;

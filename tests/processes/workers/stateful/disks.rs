@@ -433,6 +433,21 @@ async fn assert_return_from_full_disks(nodes: &[&'static str], stop: Signal) {
 }
 
 #[tokio::test]
+async fn the_ring_is_unavailable_while_full_disks_reject_every_change() {
+    let disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    let acknowledged = disks.count_until_full().await;
+
+    let verdict = "unavailable: changes are rejected until these nodes can write to their disks";
+    disks.ring.billing.wait_for_line("status", verdict).await;
+    disks.ring.billing.run("status --check", 11).await;
+    shows(disks.ring.node("w1"), "/health?scope=ring", "changes are rejected").await;
+
+    disks.disks.values().for_each(SmallDisk::free);
+    disks.assert_count(acknowledged).await;
+    disks.ring.billing.wait_for_line("status", "billing: healthy").await;
+}
+
+#[tokio::test]
 async fn one_node_that_was_killed_on_a_full_disk_returns_with_every_call() {
     assert_return_from_full_disks(&["w1"], Signal::KILL).await;
 }

@@ -207,6 +207,11 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// The wall-clock time of the server that leads the store, if it tells.
+    async fn server_time(&self) -> Option<Duration> {
+        None
+    }
+
     /// Finds a stream that captures any of `subjects`, which must share their first token.
     async fn answering_stream(&self, _subjects: &[String]) -> Result<Option<AnsweringStream>, StoreError> {
         Ok(None)

@@ -424,6 +424,14 @@ impl Store for NatsStore {
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()
     }
 
+    async fn server_time(&self) -> Option<Duration> {
+        let subject = format!("STREAM.INFO.{}", self.bucket.stream_name);
+        let info: serde_json::Value = self.jetstream.request(subject, &serde_json::json!({})).await.ok()?;
+        let time = humantime::parse_rfc3339(info["ts"].as_str()?).ok()?;
+
+        time.duration_since(std::time::UNIX_EPOCH).ok()
+    }
+
     fn unfit_for_new_ring(&self) -> Option<String> {
         key_loss_warning(&self.connection.server_version())
     }

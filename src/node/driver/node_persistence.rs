@@ -208,6 +208,11 @@ impl NodePersistence {
     ) -> io::Result<RetainedReplicas> {
         let Some(dir) = self.dir.clone() else { return Ok(RetainedReplicas::default()) };
 
+        // A cache's entries had better expire early than late.
+        if self.parts.service.builtin_hooks().exclusive_kind.is_some() {
+            dir.boot_clocks.learn_server_time(self.parts.store.server_time().await);
+        }
+
         if keeps_boot_clocks(&self.parts) && holds(Guard::PeersKeepClocks) {
             learn_clocks(&self.parts, &dir.boot_clocks, ring.clock_keepers(&self.parts.node)).await;
         }

@@ -2,6 +2,7 @@
 //!
 //! A node dates its files by its boot clock, and a reboot ends that clock. The node then asks the others what the clock
 //! would read now, and so knows the age of its files whatever its wall clock says. See `replication::clock_exchange`.
+//! If none knows, it takes the earlier of its own wall clock and that of NATS.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,11 +46,13 @@ pub(in crate::node) struct BootClocks {
     machine: Arc<dyn HostClocks>,
     /// By node and boot ID. Nodes on one machine can be in different time namespaces.
     kept: Mutex<BTreeMap<(NodeName, String), KeptClock>>,
+    /// The time since 1970 according to NATS, and when that was read.
+    server_time: Mutex<Option<(Duration, Time)>>,
 }
 
 impl BootClocks {
     pub(in crate::node) fn new(node: NodeName, machine: Arc<dyn HostClocks>) -> Self {
-        Self { node, machine, kept: Mutex::default() }
+        Self { node, machine, kept: Mutex::default(), server_time: Mutex::default() }
     }
 
     /// This node's own clock, and all that it keeps.
@@ -108,6 +111,19 @@ impl BootClocks {
         let is_recent = now.since(clock.read_at) <= RETENTION;
 
         (is_recent && !clock.is_disputed).then(|| clock.reading_ms(now))
+    }
+
+    pub(in crate::node) fn learn_server_time(&self, since_1970: Option<Duration>) {
+        *self.server_time.lock() = since_1970.map(|time| (time, self.machine.now()));
+    }
+
+    /// The wall-clock time up to which files are aged. If it is too early, deadlines move by no more than the downtime.
+    pub(super) fn earliest_wall_clock_ms(&self) -> u64 {
+        let own_ms = self.machine.wall_clock_ms();
+        let Some((time, read_at)) = *self.server_time.lock() else { return own_ms };
+        let server_time = time + self.machine.now().since(read_at);
+
+        u64::try_from(server_time.as_millis()).map_or(own_ms, |server_ms| server_ms.min(own_ms))
     }
 
     pub(super) fn knows_earlier_boot(&self) -> bool {

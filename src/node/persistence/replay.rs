@@ -442,8 +442,8 @@ impl Replay<'_> {
                 let written_ms =
                     if header_ns > time_ns { wall_ms.saturating_sub(distance_ms) } else { wall_ms + distance_ms };
 
-                let machine = self.reader.machine;
-                machine.now() - Duration::from_millis(machine.wall_clock_ms().saturating_sub(written_ms))
+                let age_ms = self.reader.wall_clock_ms().saturating_sub(written_ms);
+                self.reader.machine.now() - Duration::from_millis(age_ms)
             }
         }
     }

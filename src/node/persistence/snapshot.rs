@@ -325,6 +325,10 @@ impl SnapshotReader<'_> {
         self.boot_clocks?.since_earlier_boot_ms(boot_id)
     }
 
+    pub(super) fn wall_clock_ms(&self) -> u64 {
+        self.boot_clocks.map_or_else(|| self.machine.wall_clock_ms(), BootClocks::earliest_wall_clock_ms)
+    }
+
     /// Whether data of this ring and generation may be used.
     pub(super) fn accepts(&self, ring: Uuid, generation: Generation) -> bool {
         self.shape.is_none_or(|shape| ring == shape.nonce && generation <= shape.generation)
@@ -371,7 +375,7 @@ impl SnapshotReader<'_> {
         let age_ms = origin.as_ref().and_then(age_of);
         let is_from_earlier_boot = age_ms.is_none();
 
-        let wall_age_ms = self.machine.wall_clock_ms().saturating_sub(head.written_ms);
+        let wall_age_ms = self.wall_clock_ms().saturating_sub(head.written_ms);
         let age = Duration::from_millis(age_ms.unwrap_or(wall_age_ms));
         self.service.clear(partition);
 

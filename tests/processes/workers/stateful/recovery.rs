@@ -317,7 +317,10 @@ async fn the_nodes_that_left_earlier_continue_after_metadata_loss_once_the_last_
     let mut durable = DurableRing::start("").await;
     durable.increment(KEYS, "first").await;
 
-    for name in ["w3", "w1", "w2"] {
+    durable.ring.cluster.take("w3").drain(LIMIT).await;
+    durable.increment(KEYS, "second").await;
+
+    for name in ["w1", "w2"] {
         durable.ring.cluster.take(name).drain(LIMIT).await;
     }
 
@@ -332,7 +335,7 @@ async fn the_nodes_that_left_earlier_continue_after_metadata_loss_once_the_last_
     durable.ring.cluster.take("w2").drain(LIMIT).await;
     durable.ring.billing.run("forget w2", 0).await;
 
-    durable.assert_counts(1).await;
+    durable.assert_counts(2).await;
 }
 
 /// Only Linux has a boot ID.
@@ -418,6 +421,19 @@ mod reboot {
         for name in ["w1", "w2"] {
             assert_eq!(full_sync_bytes(&durable, name).await, 0, "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn clocks_that_are_ahead_after_all_nodes_have_rebooted_repeat_no_call() {
+        let mut durable = DurableRing::start("").await;
+        durable.increment(KEYS, "retried").await;
+        durable.crash(&NODES);
+
+        for name in NODES {
+            start_rebooted(&mut durable, name).await;
+        }
+
+        assert_eq!(durable.increment(KEYS, "retried").await, [1; KEYS]);
     }
 
     #[tokio::test]

@@ -53,8 +53,8 @@ const CAUGHT: [(Guard, u64, &str); 8] = [
     (Guard::SavedBeforeJoining, 5, "the ring recovers"),
     (Guard::FallbackBeforeSync, 199, "the ring recovers"),
     (Guard::RebootedGivesWay, 11, "no deadline is early"),
-    (Guard::QuorumByDefault, FIRST_SEED_WITH_DEFAULTS, "an acknowledged turn is never lost"),
-    (Guard::PeersKeepClocks, FIRST_SEED_WITH_DEFAULTS + 1, "a reboot needs no full sync"),
+    (Guard::QuorumByDefault, 1_000_004, "an acknowledged turn is never lost"),
+    (Guard::PeersKeepClocks, 1_000_002, "a reboot needs no full sync"),
 ];
 
 type DiskRing = WorkerRing<Witnessed>;

@@ -437,10 +437,15 @@ async fn the_ring_is_unavailable_while_full_disks_reject_every_change() {
     let disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
     let acknowledged = disks.count_until_full().await;
 
-    let verdict = "unavailable: changes are rejected until these nodes can write to their disks";
-    disks.ring.billing.wait_for_line("status", verdict).await;
-    disks.ring.billing.run("status --check", 11).await;
-    shows(disks.ring.node("w1"), "/health?scope=ring", "changes are rejected").await;
+    for name in NODES {
+        shows(disks.ring.node(name), "/health?scope=ring", "changes are rejected").await;
+    }
+
+    let status = disks.ring.billing.run("status --check", 11).await;
+    assert!(
+        status.contains("unavailable: changes are rejected until these nodes can write to their disks"),
+        "{status}"
+    );
 
     disks.disks.values().for_each(SmallDisk::free);
     disks.assert_count(acknowledged).await;

@@ -345,6 +345,7 @@ mod reboot {
 
     use super::*;
     use crate::common::preload;
+    use crate::workers::fixture::until;
 
     const KEYS: usize = 30;
     const TIMER_SECONDS: f64 = 1800.0;
@@ -466,7 +467,7 @@ mod reboot {
     async fn a_full_sync_does_not_erase_the_only_other_replica_while_its_node_is_busy_with_snapshots() {
         const ALL_KEYS: usize = 300;
 
-        let mut durable = DurableRing::with_partitions(48, "--lease 5s").await;
+        let mut durable = DurableRing::with_partitions(48, "--lease 10s").await;
         durable.crash(&["w3"]);
         durable.increment(ALL_KEYS, "without-w3").await;
 
@@ -483,7 +484,12 @@ mod reboot {
         command.env("LD_PRELOAD", std::env::join_paths(sources.map(preload::build)).unwrap());
         command.env("REBOOT_ID_FILE", folder.join("boot_id")).env("REBOOT_SECONDS_AHEAD", "0");
         command.env("DISK_FAULTS", &folder).env("DISK_FAULTS_DATA", durable.data_dir("w2"));
+
+        // Otherwise the first full syncs could come before the snapshots.
+        durable.ring.node("w1").sigstop();
         durable.ring.cluster.spawn_command("w2", command);
+        until("w2 writes snapshots", || folder.join("snapshot-begun").exists()).await;
+        durable.ring.node("w1").sigcont();
 
         eventually(LIMIT, "a full sync has begun", || async {
             (full_sync_bytes(&durable, "w1").await > sent_before).then_some(()).ok_or("nothing is sent")

@@ -42,6 +42,8 @@ const NODES_MAX: usize = 5;
 /// A node checks once a second for replicas that are not on disk, and syncs its log as often.
 const TIME_TO_DISK: Duration = Duration::from_millis(2500);
 const ATTEMPTS_MAX: usize = 30;
+/// The hold of a turn doubles with each crash that interrupts it.
+const HOLD_MAX: Duration = Duration::from_secs(600);
 /// On average. A run with less has shown too little.
 const WORK_PER_SEED_MIN: Work = Work { replies: 30, sends: 5, jobs: 2, deadlines: 20 };
 
@@ -166,6 +168,11 @@ async fn call_through_episodes(ring: &DiskRing, faults: Faults) -> Verdict {
 /// Timers, messages, sends and jobs may still be on their way, so only a violation that lasts counts.
 async fn check_at_rest(ring: &DiskRing) -> Verdict {
     ring.ring.advance(load::TIMER_MAX).await;
+
+    let deadline = ring.ring.elapsed() + HOLD_MAX;
+    while ring.ring.elapsed() < deadline && workload::is_work_held_back(ring).await? {
+        ring.ring.advance(Duration::from_secs(1)).await;
+    }
 
     for _ in 0..ATTEMPTS_MAX {
         if workload::check(ring).await.is_ok() {

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use nats_ring::state::{JobAttempt, JobError, JobResult, NewJob, StateHandler, Stateful, Turn};
+use nats_ring::state::{JobAttempt, JobError, JobResult, NewJob, StateClient, StateHandler, Stateful, Turn};
 use nats_ring::testing::{TestNode, TestRing};
 use nats_ring::types::{Clock, Consistency, Factor, Time};
 use nats_ring::{Bytes, Request, Ring, ServiceError, async_trait, json};
@@ -302,4 +302,19 @@ pub(super) async fn check(ring: &DiskRing) -> Verdict {
     }
 
     ring.workload.records().wrong_deadline.clone().map_or(Ok(()), Err)
+}
+
+/// Whether a key reports work that waits because its node has crashed repeatedly while it ran.
+pub(super) async fn is_work_held_back(ring: &DiskRing) -> Result<bool, String> {
+    for key in KEYS.into_iter().flat_map(|key| [key.to_owned(), witness_of(key)]) {
+        let inspect = async |node: &Ring| Ok(StateClient::new(Arc::new(node.clone())).inspect(&key).await?);
+        let report = retry(ring, "a whole ring reports on every key", inspect).await?;
+        let mut errors = report.waiting.iter().filter_map(|work| work.last_error.as_ref());
+
+        if errors.any(|error| error.contains("it is held back")) {
+            return Ok(true);
+        }
+    }
+
+    Ok(false)
 }

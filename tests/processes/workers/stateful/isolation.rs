@@ -249,7 +249,9 @@ mod resources {
             let data_dir = ring.folder_of(name).join("data");
             let flags =
                 format!("--partitions 8 --consistency quorum --publish seen.* --data-dir {}", data_dir.display());
-            let command = ring.command(name, &format!("{PATIENT} {flags}"), SCRIPTED);
+
+            // Calls then continue at once, and only their sends and messages wait for the disk.
+            let command = ring.command(name, &format!("{PATIENT} {flags} --sync=false"), SCRIPTED);
 
             ring.cluster.spawn_command(name, ignoring_file_size_signal(&command));
         }

@@ -150,6 +150,7 @@ fn both_images_carry_the_licences_and_root_certificates() {
 
 async fn start_worker(server: &NatsServer) -> (Image, NodeProcess) {
     let mut image = worker_image();
+    image.sandbox.mount_writable("/data");
 
     connect(&mut image, server);
     let worker_url = image.sandbox.environment.get_mut("NATS_RING_WORKER").unwrap();

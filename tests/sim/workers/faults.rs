@@ -201,6 +201,12 @@ fn lose_unsynced_data(folder: &Path) {
 /// A node's lock file records that position, after a checksum.
 pub(crate) fn cut_log_to_synced_position(lock_file: &Path) {
     let stamp = fs::read(lock_file).unwrap();
+
+    // A node that has only just started has recorded nothing.
+    if stamp.is_empty() {
+        return;
+    }
+
     let (_incarnation, _heartbeat, synced): (uuid::Uuid, u64, Option<(u64, u64)>) =
         postcard::from_bytes(&stamp[8..]).unwrap();
     let Some((number, bytes)) = synced else { return };

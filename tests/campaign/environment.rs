@@ -25,6 +25,7 @@ use crate::exhaustion;
 use crate::failing_disks;
 use crate::faulty_node::{self, Hooks};
 use crate::history::{Clock, Moment, nanos};
+use crate::large_values;
 use crate::rings::{Rings, SETTLE_LIMIT, is_writer};
 use crate::schedule::outages::Act;
 use crate::schedule::{CLIENT_LINKS, Direction, Fault, Kind, LEASE, Planned, Stress, StressKind, Topology};
@@ -149,9 +150,12 @@ impl Environment {
         self.started_under_low_limit.iter_mut().for_each(|names| names.push(name.to_owned()));
     }
 
-    /// A node keeps the value limit that it has started with, so the manual says to restart it after a raise.
-    pub async fn restart_nodes_with_low_limit(&mut self) {
-        for name in self.started_under_low_limit.take().unwrap_or_default().iter().filter(|name| !is_writer(name)) {
+    /// A node keeps the value limit that it has started with, so the manual says to restart it after a raise. The other
+    /// nodes must notice the raise by themselves.
+    pub async fn recover_from_low_limit(&mut self) {
+        let Some(started) = self.started_under_low_limit.take() else { return };
+
+        for name in started.iter().filter(|name| !is_writer(name)) {
             self.wait_settled().await;
 
             self.cluster.node(name).sigterm();
@@ -160,6 +164,8 @@ impl Environment {
 
             self.wait_settled().await;
         }
+
+        self.wrong.extend(large_values::wait_until_accepted(&self.endpoints).await);
     }
 
     /// Publishes the nodes' current HTTP addresses to the clients. A node that is not listening yet is added by a later

@@ -14,6 +14,8 @@ const SIZES: [usize; 5] = [64 * 1024, 768 * 1024, 200_000, 500_000, 768 * 1024];
 /// Back-off after a failed request.
 const PAUSE: Duration = Duration::from_millis(200);
 const READ_LIMIT: Duration = Duration::from_secs(20);
+/// A node that has seen a lower `max_payload` asks for it again at least once a minute.
+const RAISE_LIMIT: Duration = Duration::from_secs(75);
 
 /// What one client wrote.
 #[derive(Default)]
@@ -32,6 +34,32 @@ pub struct Writer {
 pub async fn store(endpoints: &Endpoints, duration: Duration) -> Vec<Writer> {
     let end = Instant::now() + duration;
     join_all((0..CLIENTS).map(|client| Writer::run(client, endpoints, end))).await
+}
+
+/// Describes a violation, unless every node takes large values again after `max_payload` was restored.
+pub async fn wait_until_accepted(endpoints: &Endpoints) -> Option<String> {
+    let http = Http::new();
+    let end = Instant::now() + RAISE_LIMIT;
+    let value = Bytes::from(vec![b'x'; SIZES[0]]);
+    let endpoints = endpoints.read().unwrap().clone();
+
+    for (name, base) in &endpoints {
+        // Several keys, because a request for the node's own key does not pass through NATS.
+        for number in 0..CLIENTS {
+            let url = format!("{base}/v1/keys/raised-{number}");
+            let write = || http.request_with(Method::PUT, &url, &[], Some(value.clone()));
+
+            while write().await.is_ok_and(|response| response.status == 413) {
+                if Instant::now() > end {
+                    return Some(format!("{name} rejects large values {RAISE_LIMIT:?} after max_payload was restored"));
+                }
+
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+
+    None
 }
 
 impl Writer {

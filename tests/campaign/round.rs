@@ -185,7 +185,7 @@ impl Round {
         tokio::time::sleep(step.rest).await;
         environment.open_doors();
         environment.look_after().await;
-        environment.restart_nodes_with_low_limit().await;
+        environment.recover_from_low_limit().await;
 
         if is_single_fault {
             for writer in writers {

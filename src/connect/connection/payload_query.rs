@@ -34,7 +34,7 @@ impl PayloadQuery {
     pub(super) async fn run_once(&self) -> Option<bool> {
         let options = &self.resolved.options;
         let name = format!("{} limits", options.name);
-        let dial = raw::dial_any(&self.client, &self.resolved, &name);
+        let dial = raw::dial_beside(&self.client, &self.resolved, &name);
         let dialled = tokio::time::timeout(options.connection_timeout.saturating_mul(2), dial).await.ok()?;
         let dialled = dialled.inspect_err(|reason| tracing::debug!(reason, "cannot query max_payload")).ok()?;
 

@@ -72,25 +72,3 @@ pub(in crate::connect) async fn dial_beside(
 
     Err(reason)
 }
-
-/// Connects under `name` to one of the servers that `client` knows, trying one at a time.
-///
-/// # Errors
-/// Returns the last error if no server accepts the connection.
-pub(in crate::connect) async fn dial_any(
-    client: &Client,
-    resolved: &ResolvedOptions,
-    name: &str,
-) -> Result<Dialled, String> {
-    resolved.tls.reload().await;
-    let mut reason = TIMED_OUT.to_owned();
-    for address in known_addresses(client, Some(resolved)).await {
-        match timeout(resolved.options.connection_timeout, handshake(&address, resolved, name, None)).await {
-            Ok(Ok(Some(dialled))) => return Ok(dialled),
-            Ok(Err(error)) => reason = error,
-            Ok(Ok(None)) | Err(_) => {}
-        }
-    }
-
-    Err(reason)
-}

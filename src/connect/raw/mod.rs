@@ -14,7 +14,7 @@ pub(super) mod protocol;
 mod scout;
 pub(super) mod text;
 
-pub(super) use dial::{dial_any, dial_beside, known_addresses};
+pub(super) use dial::{dial_beside, known_addresses};
 pub(super) use handshake::{Dialled, greet, send};
 pub(super) use scout::{LARGE_MESSAGE_BYTES, ScoutFailure, login_error, scout};
 pub(crate) use scout::{Probe, ScoutReport, ScoutTask};

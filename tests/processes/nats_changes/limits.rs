@@ -96,6 +96,39 @@ async fn a_connection_follows_max_payload_down_and_up_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_that_have_moved_to_another_server_notice_a_restored_max_payload() {
+    use futures::future::join_all;
+    use nats_ring::internals::rpc::nats::NatsBus;
+    use nats_ring::internals::rpc::{Bus, Message};
+
+    // Each one reconnects to a random server when it exceeds the lower limit.
+    const CONNECTIONS: usize = 12;
+
+    let mut cluster = crate::common::nats_server::NatsCluster::start_with("max_payload: 256KB");
+    let connections = join_all((0..CONNECTIONS).map(|_| cluster.connect())).await;
+
+    for (old, new) in [(256, 64), (64, 256)] {
+        for number in 0..3 {
+            cluster.server(number).edit_config(&format!("max_payload: {old}KB"), &format!("max_payload: {new}KB"));
+        }
+
+        let wait_for_limit = async |connection: &Connection| {
+            let bus = NatsBus::new(connection.clone());
+
+            eventually(LIMIT, &format!("the limit is {new} KiB"), || async {
+                let payload = vec![0; 100_000].into();
+                let _ = bus.publish(Message { subject: "large".to_owned(), payload, ..Message::default() }).await;
+
+                if connection.max_payload() == new * 1024 { Ok(()) } else { Err(connection.max_payload()) }
+            })
+            .await;
+        };
+
+        join_all(connections.iter().map(wait_for_limit)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reply_subject_near_the_control_line_limit_disconnects_no_node() {
     let server = ReloadableServer::start("");
     let nodes = ["node-1", "node-2"].map(|name| node(name, &server.url(), &[]));

@@ -35,8 +35,9 @@ impl SmallDisk {
         disk
     }
 
+    /// Takes the space that is free now. A node frees more when it deletes a log or an unfinished snapshot.
     pub fn fill(&self) {
-        let mut filler = std::fs::File::create(self.path.join("filler")).unwrap();
+        let mut filler = std::fs::File::options().create(true).append(true).open(self.path.join("filler")).unwrap();
         std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
     }
 

@@ -151,9 +151,10 @@ impl DiskRing {
     /// Fills all disks, and calls until that is rejected. Returns the acknowledged count.
     async fn count_until_full(&self) -> i64 {
         let mut count = self.ring.add("w1", "counter", 1).await;
-        self.disks.values().for_each(SmallDisk::fill);
 
         loop {
+            self.disks.values().for_each(SmallDisk::fill);
+
             let answer = self.ring.call("w1", "add", &json!({ "key": "counter", "by": 1 })).await;
             let Some(next) = answer.json()["count"].as_i64() else { return count };
 
@@ -323,6 +324,7 @@ async fn a_paused_log_is_not_resumed_until_a_snapshot_would_fit() {
     disks.ring.node("w1").wait_log("persistence is paused", LIMIT).await;
 
     let log_count = disks.log_count("w1");
+    disks.disks["w1"].fill();
     disks.disks["w1"].free_only(MIB);
     disks.ring.billing.wait_for_line("alerts", &format!("the disk has only {MIB} free")).await;
 
@@ -422,6 +424,7 @@ async fn assert_return_from_full_disks(nodes: &[&'static str], stop: Signal) {
     join_all(stopped.iter().map(|node| node.wait_exit(LIMIT))).await;
 
     // A supervisor restarts the nodes in vain.
+    disks.disks.values().for_each(SmallDisk::fill);
     let restarted = Vec::from_iter(nodes.iter().map(|name| NodeProcess::spawn_command(name, disks.command(name))));
     assert_eq!(join_all(restarted.iter().map(|node| node.wait_exit(LIMIT))).await, vec![Some(9); nodes.len()]);
 
@@ -460,6 +463,28 @@ async fn one_node_that_was_killed_on_a_full_disk_returns_with_every_call() {
 #[tokio::test]
 async fn one_node_that_was_drained_on_a_full_disk_returns_with_every_call() {
     assert_return_from_full_disks(&["w1"], Signal::TERM).await;
+}
+
+#[tokio::test]
+async fn one_node_that_restarts_without_room_for_a_snapshot_returns_with_every_call() {
+    let mut disks = DiskRing::start(&["w1"], ADVISED_BYTES).await;
+    disks.write_large_states(1, "first").await;
+    let acknowledged = disks.count_until_full().await;
+
+    let stopped = disks.ring.cluster.take("w1");
+    stopped.sigterm();
+    stopped.wait_exit(LIMIT).await;
+
+    disks.disks["w1"].fill();
+    disks.disks["w1"].free_only(4 * MIB);
+    disks.spawn("w1").wait_log("lease acquired", LIMIT).await;
+    disks.crash_all();
+
+    disks.disks["w1"].free();
+    disks.spawn_all().await;
+
+    disks.assert_count(acknowledged).await;
+    disks.assert_large_states("first").await;
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::coord::{
     Claim, Entry, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord, Record, Revision,
-    RingConfig, Succession,
+    RingConfig,
 };
 use crate::types::{NodeId, NodeName, PartitionCount, PartitionId, SharedSort};
 
@@ -99,10 +99,10 @@ impl BucketView {
 
     /// The node with an earlier ring's files, because of which the ring serves nothing.
     pub(super) fn rival(&self) -> Option<&NodeName> {
-        self.meta.as_ref().filter(|meta| Succession::applies_in(meta.generation))?;
+        let generation = self.meta.as_ref()?.generation;
         let config = self.config.as_ref()?.as_ref().ok()?;
 
-        config.succession.rival.as_ref().map(|rival| &rival.node)
+        config.succession.of(generation)?.rival.as_ref().map(|rival| &rival.node)
     }
 
     /// The partition count, or the default if there is no `meta` record.

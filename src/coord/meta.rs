@@ -37,6 +37,8 @@ pub struct Meta {
     pub previous_lease_ms: Option<u64>,
     /// Incarnations that ran on a rolled-back store before this generation. Their data and records must be dropped.
     pub voided: Vec<NodeId>,
+    /// The generation and version of the last plan in the files from which one node alone has resumed a stateful ring.
+    pub resumed_alone_at: Option<(Generation, u64)>,
 }
 
 impl Meta {
@@ -51,6 +53,7 @@ impl Meta {
             first_epoch: None,
             previous_lease_ms: None,
             voided: Vec::new(),
+            resumed_alone_at: None,
         }
     }
 
@@ -67,6 +70,15 @@ impl Meta {
     pub(crate) fn set_date(&mut self, unix_time: Duration) {
         let ticks = ((unix_time.as_millis().cast_signed() - ORIGIN_MS) / TICK_MS).rem_euclid(TICKS_MAX);
         self.first_epoch = Some(Epoch::new(Epoch::first_of(self.generation).get() + ticks as u64));
+    }
+
+    /// Whether an epoch of this or a later `generation` is older than this record, by its date. Outdated files can begin
+    /// a generation whose number the ring has used before.
+    pub(crate) fn has_forked_from(&self, generation: Generation, epoch: Epoch) -> bool {
+        let ticks = |generation, epoch: Epoch| epoch.get().saturating_sub(Epoch::first_of(generation).get());
+        let first_ticks = ticks(self.generation, self.first_epoch.unwrap_or_default());
+
+        generation >= self.generation && ticks(generation, epoch) < first_ticks
     }
 
     pub(crate) fn set_previous_lease(&mut self, lease: Duration) {
@@ -93,19 +105,20 @@ struct StoredMeta {
     previous_lease_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     voided: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    resumed_alone_at: Option<(Generation, u64)>,
 }
 
 impl From<Meta> for StoredMeta {
     fn from(meta: Meta) -> Self {
-        let Meta { nonce, generation, partitions, key_hash, exclusive_kind, first_epoch, previous_lease_ms, voided } =
-            meta;
-
-        let key_hash = match exclusive_kind {
-            Some(kind) => format!("{key_hash}{KIND_SEPARATOR}{kind}"),
-            None => key_hash.to_string(),
+        let key_hash = match meta.exclusive_kind {
+            Some(kind) => format!("{}{KIND_SEPARATOR}{kind}", meta.key_hash),
+            None => meta.key_hash.to_string(),
         };
 
-        Self { nonce, generation, partitions, key_hash, first_epoch, previous_lease_ms, voided }
+        let Meta { nonce, generation, partitions, first_epoch, previous_lease_ms, voided, resumed_alone_at, .. } = meta;
+
+        Self { nonce, generation, partitions, key_hash, first_epoch, previous_lease_ms, voided, resumed_alone_at }
     }
 }
 
@@ -113,14 +126,22 @@ impl TryFrom<StoredMeta> for Meta {
     type Error = UnknownKeyHash;
 
     fn try_from(stored: StoredMeta) -> Result<Self, UnknownKeyHash> {
-        let StoredMeta { nonce, generation, partitions, key_hash, first_epoch, previous_lease_ms, voided } = stored;
-
-        let (key_hash, exclusive_kind) = match key_hash.split_once(KIND_SEPARATOR) {
+        let (key_hash, exclusive_kind) = match stored.key_hash.split_once(KIND_SEPARATOR) {
             Some((name, kind)) => (name.parse()?, Some(kind.to_owned())),
-            None => (key_hash.parse()?, None),
+            None => (stored.key_hash.parse()?, None),
         };
 
-        Ok(Self { nonce, generation, partitions, key_hash, exclusive_kind, first_epoch, previous_lease_ms, voided })
+        Ok(Self {
+            nonce: stored.nonce,
+            generation: stored.generation,
+            partitions: stored.partitions,
+            key_hash,
+            exclusive_kind,
+            first_epoch: stored.first_epoch,
+            previous_lease_ms: stored.previous_lease_ms,
+            voided: stored.voided,
+            resumed_alone_at: stored.resumed_alone_at,
+        })
     }
 }
 
@@ -135,7 +156,8 @@ mod tests {
         let stored = concat!(
             r#"{"format":1,"nonce":"00000000-0000-0000-0000-000000000009","generation":2,"partitions":64,"#,
             r#""key_hash":"nats+state","first_epoch":4294967400,"previous_lease_ms":3000,"#,
-            r#""voided":[{"node":"b","incarnation":{"start":2,"id":"00000000-0000-0000-0000-000000000007"}}]}"#
+            r#""voided":[{"node":"b","incarnation":{"start":2,"id":"00000000-0000-0000-0000-000000000007"}}],"#,
+            r#""resumed_alone_at":[1,5]}"#
         );
 
         let Record::Meta(meta) = Record::decode(&Key::Meta, stored.as_bytes()).unwrap() else { panic!("no meta") };
@@ -144,8 +166,27 @@ mod tests {
         assert_eq!(meta.first_epoch, Some(Epoch::new(4_294_967_400)));
         assert_eq!(meta.previous_lease(), Duration::from_secs(3));
         assert_eq!(meta.voided[0].node.as_str(), "b");
+        assert_eq!(meta.resumed_alone_at, Some((Generation::new(1), 5)));
 
         assert_eq!(Record::Meta(meta).encode(), stored);
+    }
+
+    #[test]
+    fn a_generation_has_forked_from_the_same_or_a_later_one_with_an_earlier_date() {
+        let dated = |generation, unix_seconds| {
+            let mut meta = Meta::new(Uuid::nil(), Generation::new(generation), PartitionCount::DEFAULT, KeyHash::Xxh3);
+            meta.set_date(Duration::from_secs(1_800_000_000 + unix_seconds));
+            meta
+        };
+
+        let cases = [(1, 99, false), (2, 99, true), (3, 99, true), (2, 100, false), (3, 101, false)];
+
+        for (generation, unix_seconds, expected) in cases {
+            let other = dated(generation, unix_seconds);
+            let has_forked = dated(2, 100).has_forked_from(other.generation, other.first_epoch.unwrap());
+
+            assert_eq!(has_forked, expected, "generation {generation} at {unix_seconds}");
+        }
     }
 
     #[test]

@@ -5,7 +5,10 @@
 //! replaces the new one if that is still *unused*. Otherwise both have acknowledged calls, and an operator must choose.
 //! The first change and the rival both write `config` by compare-and-set, so exactly one of them comes first.
 //!
-//! All this applies only to a ring's first generation, which a replacement ends.
+//! Likewise, a node whose files are from when it was alone cannot tell whether the ring has grown since, so it resumes
+//! the ring in a new generation. That counts as a used ring, and a node with later files becomes its rival.
+//!
+//! Each of these records applies to one generation, which a replacement ends.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +17,10 @@ use uuid::Uuid;
 
 use crate::types::{Generation, NodeName};
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Succession {
+    generation: Generation,
     /// The ring has not acknowledged a change yet.
     pub(crate) is_unused: bool,
     pub(crate) rival: Option<Rival>,
@@ -32,9 +36,20 @@ pub(crate) struct Rival {
     pub(crate) ring: Uuid,
 }
 
+impl Default for Succession {
+    fn default() -> Self {
+        Self::new(Generation::new(1))
+    }
+}
+
 impl Succession {
-    pub(crate) fn applies_in(generation: Generation) -> bool {
-        generation == Generation::new(1)
+    pub(crate) fn new(generation: Generation) -> Self {
+        Self { generation, is_unused: false, rival: None, abandoned: BTreeSet::new() }
+    }
+
+    /// This record, if it applies to `generation`.
+    pub(crate) fn of(&self, generation: Generation) -> Option<&Self> {
+        (self.generation == generation).then_some(self)
     }
 
     /// Gives up the rival's ring, if `node` is the rival.

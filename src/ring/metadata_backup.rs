@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::view::View;
-use crate::coord::{Claim, ClaimState, MemberState, PlanRecord, RingConfig, Update};
+use crate::coord::{Claim, ClaimState, MemberState, Meta, PlanRecord, RingConfig, Update};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
 
 /// The newest records seen by any incarnation of this process, or loaded from an earlier process's files. The fields
@@ -161,6 +161,28 @@ impl MetadataBackup {
     /// The members of all in-sync sets, with repetitions.
     pub(crate) fn in_sync_nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.claims.values().flat_map(|known| &known.claim.replicas)
+    }
+
+    /// The `plan_order` of the newest plan, if no node but `node` is in an in-sync set.
+    pub(crate) fn plan_if_alone(&self, node: &NodeName) -> Option<(Generation, u64)> {
+        let is_alone = self.in_sync_nodes().all(|id| id.node == *node);
+
+        is_alone.then(|| self.plan.as_ref().map(plan_order).unwrap_or_default())
+    }
+
+    /// Whether one node alone began the generation of `meta` from files that are older than the replicas of `node`.
+    /// This backup was saved in the generation `saved_in`.
+    pub(crate) fn is_later_than_origin_of(&self, meta: &Meta, node: &NodeName, saved_in: Generation) -> bool {
+        let Some(origin) = meta.resumed_alone_at else { return false };
+
+        let mut claims = self.claims.values().map(|known| &known.claim);
+        let is_of_fork = claims.any(|claim| meta.has_forked_from(claim.generation, claim.epoch));
+        let is_from_before = saved_in < meta.generation || is_of_fork;
+
+        let has_replicas = self.in_sync_nodes().any(|id| id.node == *node);
+        let has_later_plan = self.plan.as_ref().is_some_and(|plan| plan_order(plan) > origin);
+
+        is_from_before && has_replicas && has_later_plan
     }
 
     /// Whether `node` is in the partition's in-sync set, and no other node serves the partition.

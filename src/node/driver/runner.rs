@@ -281,8 +281,10 @@ impl NodeRunner {
             agreed.voided.iter().any(|id| id.node == self.parts.node && Some(id.incarnation) == was)
         };
 
-        let ring_file =
-            ring_file.filter(|ring_file| ring_file.meta.nonce == agreed.shape.nonce && !is_voided(ring_file));
+        let is_of_this_ring =
+            |ring_file: &RingFile| ring_file.meta.nonce == agreed.shape.nonce && !agreed.has_abandoned_files;
+
+        let ring_file = ring_file.filter(|ring_file| is_of_this_ring(ring_file) && !is_voided(ring_file));
         let (previous_membership, backup) =
             ring_file.map(|ring_file| (ring_file.previous_membership, ring_file.backup)).unwrap_or_default();
         let was_forgotten = leases.ring.is_forgotten(&self.parts.node);
@@ -338,7 +340,7 @@ impl NodeRunner {
             shape: shape.clone(),
             config: carried.backup.config.clone(),
             members: carried.previous_membership.as_ref().map_or(0, |membership| membership.members.len()),
-            saved_nodes: Vec::new(),
+            saved: None,
             last_renewal: Some(carried.last_renewal),
             longest_lease: self.view.borrow().longest_lease(),
         };

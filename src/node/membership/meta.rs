@@ -9,10 +9,11 @@ use std::time::Duration;
 use super::{identity, initial_config, replaced_ring, rivalry};
 use crate::coord::{
     CasError, Key, Lease, LeaseState, Meta, OLDEST_PEER_RELEASE, Position, ReadMetaError, Record, Revision, RingConfig,
-    StoreIdentity, Succession, WatchScope, describe_dispute, read_leases, read_meta, read_records,
+    StoreIdentity, WatchScope, describe_dispute, read_leases, read_meta, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, last_ring, other_node_with_files};
+use crate::ring::MetadataBackup;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, Generation, NodeId, NodeName, Time};
 
@@ -36,6 +37,8 @@ pub(in crate::node) struct AgreedMeta {
     pub(in crate::node) position: Position,
     /// Incarnations that ran on a rolled-back store before this generation. Their data and records must be dropped.
     pub(in crate::node) voided: Vec<NodeId>,
+    /// The ring was resumed without the state in this node's files, and an operator has given that up.
+    pub(in crate::node) has_abandoned_files: bool,
 }
 
 /// Why a node cannot join the ring: a problem with the ring's metadata.
@@ -126,12 +129,21 @@ pub(in crate::node) struct KnownRing {
     pub(in crate::node) config: Option<RingConfig>,
     /// Number of members that the ring had. Zero if this record came from a previous process's files.
     pub(in crate::node) members: usize,
-    /// The names in its saved in-sync sets. Empty unless this record came from a previous process's files.
-    pub(in crate::node) saved_nodes: Vec<NodeName>,
+    /// The metadata in a previous process's files, if this record came from those.
+    pub(in crate::node) saved: Option<MetadataBackup>,
     /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
     pub(in crate::node) last_renewal: Option<Time>,
     /// The longest lease among the ring's nodes.
     pub(in crate::node) longest_lease: Duration,
+}
+
+impl KnownRing {
+    /// Whether `meta` resumes this ring from older files of one node, and so lacks the state in this node's files.
+    fn is_missing_from(&self, node: &NodeName, meta: &Meta) -> bool {
+        let is_later = |saved: &MetadataBackup| saved.is_later_than_origin_of(meta, node, self.shape.generation);
+
+        meta.nonce == self.shape.nonce && self.saved.as_ref().is_some_and(is_later)
+    }
 }
 
 /// Agrees on `meta` at process start, taking the saved ring file into account.
@@ -148,13 +160,13 @@ pub(in crate::node) async fn agree_at_startup(
         shape: check_settings(parts, &ring_file.meta)?,
         config,
         members: 0,
-        saved_nodes: ring_file.backup.in_sync_nodes().map(|id| id.node.clone()).collect(),
+        saved: Some(ring_file.backup.clone()),
         last_renewal: None,
         longest_lease: ring_file.backup.longest_lease(),
     };
 
     let agreed = agree(parts, Some(&known)).await?;
-    if agreed.shape != known.shape {
+    if agreed.shape != known.shape || agreed.has_abandoned_files {
         return Ok(agreed);
     }
 
@@ -230,6 +242,7 @@ async fn agree_voiding(
                         identity,
                         position,
                         voided: meta.voided.clone(),
+                        has_abandoned_files: known.is_some_and(|known| known.is_missing_from(&parts.node, meta)),
                     });
                 }
             },
@@ -304,6 +317,10 @@ async fn ensure_no_saved_state(parts: &NodeParts) -> Result<(), MetaError> {
 /// reached no peer. After a long absence (`Timing::set_ends_after`, 11 leases), the known ring replaces another only if
 /// it had more members than the other has live leases.
 async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
+    if known.is_missing_from(&parts.node, meta) {
+        return rivalry::contest(parts, meta.generation, known.shape.nonce, true).await;
+    }
+
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
         return Ok(false);
     }
@@ -331,24 +348,26 @@ async fn should_restore_from_files(parts: &NodeParts, known: &KnownRing, meta: &
     check_settings(parts, meta)?;
     let is_young = has_just_started(parts).await?;
 
-    if meta.exclusive_kind.is_none() || !Succession::applies_in(meta.generation) {
+    if meta.exclusive_kind.is_none() || meta.generation.has_former() {
         return Ok(is_young);
     }
 
     let was_unused = known.config.as_ref().is_some_and(|config| config.succession.is_unused);
-    if was_unused && Succession::applies_in(known.shape.generation) {
+    if was_unused && !known.shape.generation.has_former() {
         return Ok(false);
     }
 
-    let is_related = is_young || has_lease_of_any(parts, &known.saved_nodes).await?;
+    let is_related = is_young || has_lease_of_saved_node(parts, known).await?;
 
-    rivalry::contest(parts, known.shape.nonce, is_related).await
+    rivalry::contest(parts, meta.generation, known.shape.nonce, is_related).await
 }
 
-async fn has_lease_of_any(parts: &NodeParts, nodes: &[NodeName]) -> Result<bool, MetaError> {
+/// Whether a node from the saved in-sync sets has a lease in the store.
+async fn has_lease_of_saved_node(parts: &NodeParts, known: &KnownRing) -> Result<bool, MetaError> {
     let leases = read_records(&*parts.store, WatchScope::AllLeases).await?;
+    let mut saved_nodes = known.saved.iter().flat_map(MetadataBackup::in_sync_nodes);
 
-    Ok(leases.iter().any(|update| matches!(&update.key, Key::Lease(node) if nodes.contains(node))))
+    Ok(saved_nodes.any(|id| leases.iter().any(|update| matches!(&update.key, Key::Lease(node) if *node == id.node))))
 }
 
 /// Whether the ring in the store has run for less than 11 leases.
@@ -390,6 +409,10 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
         return Ok(next_generation(&running.shape, running.longest_lease));
     }
 
+    let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
+    let saved = from_files.filter(|_| has_state).and_then(|known| known.saved.as_ref());
+    let resumed_alone_at = saved.and_then(|saved| saved.plan_if_alone(&parts.node));
+
     let from_files = match from_files {
         Some(known) => Some((known.shape.clone(), known.longest_lease)),
         None => last_ring(parts).await.map(|shape| (shape, parts.timing.lease)),
@@ -401,7 +424,7 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
              generation"
         );
 
-        return Ok(next_generation(&shape, longest_lease));
+        return Ok(Meta { resumed_alone_at, ..next_generation(&shape, longest_lease) });
     }
 
     if let Some(reason) = parts.store.unfit_for_new_ring() {

@@ -5,20 +5,26 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::meta::MetaError;
-use crate::coord::{CasError, Key, Record, Revision, RingConfig, Rival, WatchScope, read_records};
+use crate::coord::{CasError, Key, Record, Revision, RingConfig, Rival, Succession, WatchScope, read_records};
 use crate::node::base::NodeParts;
+use crate::types::Generation;
 use crate::types::guard::{Guard, holds};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stops the ring in the store, and returns whether the ring `earlier` replaces it. A used ring that is not
-/// `is_related` to the earlier one, by its age or its nodes, is left alone.
+/// Stops the ring in the store, which is in `generation`, and returns whether the ring `earlier` replaces it. A used
+/// ring that is not `is_related` to the earlier one, by its age or its nodes, is left alone.
 ///
 /// # Errors
 /// [`MetaError::TwoRings`] until an operator has chosen.
-pub(super) async fn contest(parts: &NodeParts, earlier: Uuid, is_related: bool) -> Result<bool, MetaError> {
+pub(super) async fn contest(
+    parts: &NodeParts,
+    generation: Generation,
+    earlier: Uuid,
+    is_related: bool,
+) -> Result<bool, MetaError> {
     let (revision, mut config) = read_config(parts).await?;
-    let succession = config.succession.clone();
+    let succession = config.succession.of(generation).cloned().unwrap_or_else(|| Succession::new(generation));
 
     let gives_way = succession.is_unused && holds(Guard::UnusedRingGivesWay);
 
@@ -29,6 +35,7 @@ pub(super) async fn contest(parts: &NodeParts, earlier: Uuid, is_related: bool) 
     let rival = succession.rival.clone().unwrap_or(Rival { node: parts.node.clone(), ring: earlier });
 
     if succession.rival.is_none() {
+        config.succession = succession.clone();
         config.succession.rival = Some(rival.clone());
         write_config(parts, revision, config).await?;
     }

@@ -5,9 +5,9 @@ use super::state::MachineState;
 use crate::coord::{Rival, Succession};
 
 fn current(state: &MachineState) -> Option<&Succession> {
-    let config = state.view.config.as_ref().filter(|_| Succession::applies_in(state.identity.generation))?;
+    let config = state.view.config.as_ref()?;
 
-    Some(&config.record.succession)
+    config.record.succession.of(state.identity.generation)
 }
 
 pub(super) fn is_unused(state: &MachineState) -> bool {

@@ -1,5 +1,6 @@
-//! NATS has lost its store and `w1` its disk, and `w1` starts long before the nodes that still have their files.
+//! NATS has lost its store, and `w1` starts without its files or with old ones, before the nodes that have theirs.
 
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -30,12 +31,10 @@ async fn lose_bucket_and_first_disk(ring: &mut StatefulRing) {
     std::fs::remove_dir_all(ring.folder_of("w1").join("data")).unwrap();
 }
 
-/// The earlier ring has counted to 600.
-async fn with_empty_founder(founder: &str) -> StatefulRing {
-    let mut ring = StatefulRing::new().await;
-
+/// Starts all nodes, and adds 600 to the count.
+async fn count_on_all_nodes(ring: &mut StatefulRing) {
     for name in NODES {
-        spawn(&mut ring, name);
+        spawn(ring, name);
     }
 
     ring.settled().await;
@@ -44,6 +43,12 @@ async fn with_empty_founder(founder: &str) -> StatefulRing {
     // The nodes save the ring's metadata a moment after it changes.
     ring.billing.wait_for_line("status", "consistency quorum").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
+/// The earlier ring has counted to 600.
+async fn with_empty_founder(founder: &str) -> StatefulRing {
+    let mut ring = StatefulRing::new().await;
+    count_on_all_nodes(&mut ring).await;
     lose_bucket_and_first_disk(&mut ring).await;
 
     spawn(&mut ring, founder).wait_ready(LIMIT).await;
@@ -64,8 +69,42 @@ async fn with_two_used_rings() -> StatefulRing {
     assert_eq!(ring.add("w1", "a", 1).await, 1);
     tokio::time::sleep(HEAD_START).await;
 
-    spawn(&mut ring, "w2").wait_log("the ring serves nothing until you choose", LIMIT).await;
-    spawn(&mut ring, "w3").wait_log("the ring serves nothing until you choose", LIMIT).await;
+    assert_stops_for_returning_nodes(&mut ring).await;
+    ring
+}
+
+/// `w1` has returned with a copy of its files from when it was alone and had counted to 7. The others have counted to
+/// 607, and have returned too. The bucket was lost `earlier_losses` times before.
+async fn with_outdated_founder(earlier_losses: usize) -> StatefulRing {
+    let mut ring = StatefulRing::new().await;
+    let data_dir = ring.folder_of("w1").join("data");
+    let copy = data_dir.with_extension("copy");
+
+    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
+    ring.add("w1", "a", 7).await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+    assert!(Command::new("cp").arg("-Rp").args([&data_dir, &copy]).status().unwrap().success());
+
+    for _ in 0..earlier_losses {
+        ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+        spawn(&mut ring, "w1").wait_ready(LIMIT).await;
+        ring.cluster.take("w1").drain(LIMIT).await;
+    }
+
+    count_on_all_nodes(&mut ring).await;
+    lose_bucket_and_first_disk(&mut ring).await;
+    std::fs::rename(&copy, &data_dir).unwrap();
+
+    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
+    assert_eq!(ring.add("w1", "a", 1).await, 8);
+
+    assert_stops_for_returning_nodes(&mut ring).await;
+    ring
+}
+
+async fn assert_stops_for_returning_nodes(ring: &mut StatefulRing) {
+    spawn(ring, "w2").wait_log("the ring serves nothing until you choose", LIMIT).await;
+    spawn(ring, "w3").wait_log("the ring serves nothing until you choose", LIMIT).await;
 
     let choices = ["unavailable", "To keep the new ring, run 'nats-ring forget w2", "To return to the earlier one"];
     ring.billing.wait_for_output("status", &choices).await;
@@ -73,8 +112,14 @@ async fn with_two_used_rings() -> StatefulRing {
 
     let answer = ring.call("w1", "add", &json!({ "key": "a", "by": 1 })).await;
     assert_eq!(answer.status, 503, "{}", answer.text());
+}
 
-    ring
+async fn return_to_earlier_ring(ring: &mut StatefulRing) {
+    lose_bucket_and_first_disk(ring).await;
+
+    for name in ["w2", "w3", "w1"] {
+        spawn(ring, name).wait_log("lease acquired", LIMIT).await;
+    }
 }
 
 #[tokio::test]
@@ -106,11 +151,49 @@ async fn a_used_ring_stops_and_continues_once_the_operator_gives_up_the_earlier_
 #[tokio::test]
 async fn a_used_ring_stops_and_the_operator_can_return_to_the_earlier_one() {
     let mut ring = with_two_used_rings().await;
-    lose_bucket_and_first_disk(&mut ring).await;
-
-    for name in ["w2", "w3", "w1"] {
-        spawn(&mut ring, name).wait_log("lease acquired", LIMIT).await;
-    }
+    return_to_earlier_ring(&mut ring).await;
 
     wait_for_count(&ring, 600).await;
+}
+
+#[tokio::test]
+async fn a_ring_from_outdated_files_stops_and_the_operator_can_return_to_the_newer_files() {
+    let mut ring = with_outdated_founder(0).await;
+    return_to_earlier_ring(&mut ring).await;
+
+    wait_for_count(&ring, 607).await;
+}
+
+#[tokio::test]
+async fn a_ring_from_outdated_files_stops_and_continues_once_the_operator_gives_up_the_newer_files() {
+    for earlier_losses in [0, 1, 2] {
+        let ring = with_outdated_founder(earlier_losses).await;
+
+        ring.billing.run("forget w2", 0).await;
+        ring.settled().await;
+
+        wait_for_count(&ring, 8).await;
+        ring.node("w3").wait_log(r#"alert="unused-files""#, LIMIT).await;
+    }
+}
+
+#[tokio::test]
+async fn nodes_that_had_left_do_not_stop_the_last_node_after_the_loss_of_the_bucket() {
+    let mut ring = StatefulRing::new().await;
+    count_on_all_nodes(&mut ring).await;
+
+    for name in ["w2", "w3"] {
+        ring.cluster.take(name).kill9();
+        ring.billing.wait_for_line(&format!("forget {name}"), "is forgotten").await;
+    }
+
+    assert_eq!(ring.add("w1", "a", 1).await, 601);
+    ring.cluster.take("w1").drain(LIMIT).await;
+    ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+
+    for name in NODES {
+        spawn(&mut ring, name).wait_ready(LIMIT).await;
+    }
+
+    wait_for_count(&ring, 601).await;
 }

@@ -138,6 +138,14 @@ groups:
         annotations:
           summary: "The node serves no calls because its worker is down"
           description: "Read the reason from /ready, then the worker's log"
+      - alert: NatsRingCallsFailing
+        expr: "nats_ring_alert_active{alert=\"calls-failing\"} == 1"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A stateful worker fails every call"
+          description: "Read the worker's log"
       - alert: NatsRingConsumerLag
         expr: "nats_ring_alert_active{alert=\"consumer-lag\"} == 1"
         for: 5m

@@ -92,6 +92,8 @@ alert_kinds! {
         HookFailing = "hook-failing",
         /// A node gives up its partitions because its service, such as a sidecar's worker, is down.
         ServiceDown = "service-down",
+        /// A stateful worker or handler fails every call, or lets it time out.
+        CallsFailing = "calls-failing",
         /// A partition of a consumed stream has too many messages that are not yet handled.
         ConsumerLag = "consumer-lag",
         /// A key, a partition or a node makes no progress in a consumed stream.
@@ -139,7 +141,7 @@ impl AlertKind {
             Self::PartitionsUnavailable => 3,
             Self::JournalFailing => 10,
             Self::SelfProbeFailing => 1,
-            Self::HookFailing | Self::ServiceDown => 0,
+            Self::HookFailing | Self::ServiceDown | Self::CallsFailing => 0,
             Self::ConsumerLag | Self::ConsumerStalled | Self::StateStalled => 10,
             Self::StateQuota | Self::ConsumerMissed | Self::StreamUnsafe | Self::RequestIdsDropped => 0,
             // A reload can find a file that is still being written.
@@ -200,6 +202,7 @@ impl AlertKind {
             Self::ServiceDown => {
                 "read the worker's log and restart it; the node serves again when the worker is healthy"
             }
+            Self::CallsFailing => "find the error in the worker's log; if a deployment caused it, roll the worker back",
             Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
             Self::ConsumerStalled => {
                 "fix the cause; only if a message fails by its own fault, use 'nats-ring stream skip SEQUENCE' or \

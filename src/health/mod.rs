@@ -15,6 +15,7 @@ mod consumer_report;
 mod degradation;
 #[cfg(feature = "http")]
 mod durability;
+mod failing_calls;
 mod history;
 mod job_counts;
 mod meter;
@@ -36,6 +37,7 @@ pub(crate) use degradation::DEGRADED_ABOVE;
 pub(crate) use degradation::Degradation;
 #[cfg(feature = "http")]
 pub(crate) use durability::{Durability, DurabilityEvidence, Storage};
+pub(crate) use failing_calls::CallCounts;
 pub(crate) use history::SAMPLE_INTERVAL;
 pub use job_counts::JobCounts;
 pub(crate) use meter::Meter;

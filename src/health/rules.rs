@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::alert::AlertKind;
 use super::capacity::StateOccupancy;
 use super::consumer_report::ConsumerReport;
+use super::failing_calls::{CallCounts, FailingCalls};
 use super::job_counts::JobCounts;
 use super::missing_nodes::{MemberNames, MissingNodes};
 use super::reports::NodeLoad;
@@ -71,6 +72,8 @@ pub struct Vitals {
     pub(crate) memory_shortage: Option<String>,
     /// Why timers or outgoing messages of stateful workers are overdue.
     pub(crate) state_stall: Option<String>,
+    /// The calls of stateful workers.
+    pub(crate) calls: CallCounts,
     /// The jobs of stateful workers, by operation.
     pub(crate) jobs: BTreeMap<String, JobCounts>,
     /// How long callers' request IDs last, if memory does not suffice for the promised time.
@@ -144,6 +147,7 @@ pub(crate) struct AlertRules {
     /// Newest first.
     history: VecDeque<AlertSample>,
     missing_nodes: MissingNodes,
+    failing_calls: FailingCalls,
 }
 
 impl AlertRules {
@@ -164,6 +168,7 @@ impl AlertRules {
 
         let active = ring.serving.len();
         let missing = self.missing_nodes.update(&ring.serving, &ring.members);
+        let failing_calls = self.failing_calls.update(vitals.calls);
         let RingSignals { zones, under_replicated, .. } = *ring;
         let detail = |kind| match kind {
             AlertKind::PartitionsUnavailable => ring.unavailability.clone(),
@@ -194,6 +199,7 @@ impl AlertRules {
             AlertKind::ServerAvoided => ring.server_departure.clone(),
             AlertKind::HookFailing => ring.hook_failures.clone(),
             AlertKind::ServiceDown => ring.withdrawal_reason.clone().or_else(|| vitals.unable_to_serve.clone()),
+            AlertKind::CallsFailing => failing_calls.clone(),
             AlertKind::ConsumerLag => vitals.consumer.as_ref()?.describe_excessive_lag(),
             AlertKind::ConsumerStalled => vitals.consumer.as_ref()?.stalled.clone(),
             AlertKind::ConsumerMissed => vitals.consumer.as_ref()?.recently_missed.clone(),

@@ -159,7 +159,13 @@ impl TurnExecutor {
             Err(turn.explain(error, self.has_run(grant, &turn)))
         };
 
+        let call = self.counters.begin_call(&turn.kind);
         let result = self.handler.run(input).await;
+
+        if let Some(call) = call {
+            call.end(&result);
+        }
+
         if let Some(work) = noted.filter(|_| crash_notes::has_responded(&result)) {
             crash_notes::erase(&self.store, grant, &work);
         }

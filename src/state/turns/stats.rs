@@ -7,8 +7,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::store::StateStore;
-use super::transition::TurnKind;
-use crate::health::{JobCounts, StateOccupancy, Vitals};
+use super::transition::{TurnKind, is_rejection};
+use crate::health::{CallCounts, JobCounts, StateOccupancy, Vitals};
+use crate::state::api::handler::{TurnError, TurnOutput};
 use crate::state::api::job_limits::JobLimits;
 use crate::state::data::partition::PartitionState;
 use crate::state::data::quota::Quota;
@@ -25,6 +26,8 @@ const SHORTAGE_ALERT_TIME: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(in crate::state) struct Counters {
     pub(in crate::state) calls: AtomicU64,
+    answered_calls: AtomicU64,
+    failed_calls: AtomicU64,
     pub(super) replays: AtomicU64,
     pub(super) timers_fired: AtomicU64,
     pub(super) timer_failures: AtomicU64,
@@ -37,7 +40,38 @@ pub(in crate::state) struct Counters {
     pub(super) job_result_failures: AtomicU64,
 }
 
+/// A call that the handler is running. It is counted when it is dropped, so that a cancelled one counts as failed.
+pub(super) struct RunningCall<'a> {
+    counters: &'a Counters,
+    is_answered: bool,
+}
+
+impl RunningCall<'_> {
+    pub(super) fn end(mut self, result: &Result<TurnOutput, TurnError>) {
+        self.is_answered = match result {
+            Ok(_) => true,
+            Err(TurnError::Failed(error)) => is_rejection(error) && !error.is_retryable(),
+            Err(_) => false,
+        };
+    }
+}
+
+impl Drop for RunningCall<'_> {
+    fn drop(&mut self) {
+        let counter = if self.is_answered { &self.counters.answered_calls } else { &self.counters.failed_calls };
+
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 impl Counters {
+    /// `None` for other kinds of turn.
+    pub(super) fn begin_call(&self, kind: &TurnKind) -> Option<RunningCall<'_>> {
+        let is_call = matches!(kind, TurnKind::Write(_) | TurnKind::Read(..));
+
+        is_call.then(|| RunningCall { counters: self, is_answered: false })
+    }
+
     /// Counts a turn that has an outcome. The consumer counts those of messages.
     pub(in crate::state) fn count_turn(&self, kind: &TurnKind) {
         let counter = match kind {
@@ -90,6 +124,8 @@ pub(crate) struct StateStats {
     pub(crate) job_results: u64,
     pub(crate) job_result_failures: u64,
     #[serde(skip)]
+    call_counts: CallCounts,
+    #[serde(skip)]
     held_partitions: u64,
     #[serde(skip)]
     occupancy: StateOccupancy,
@@ -113,6 +149,7 @@ impl StateStats {
                 ..StateOccupancy::default()
             },
             calls: read(&counters.calls),
+            call_counts: CallCounts { answered: read(&counters.answered_calls), failed: read(&counters.failed_calls) },
             replays: read(&counters.replays),
             timers_fired: read(&counters.timers_fired),
             timer_failures: read(&counters.timer_failures),
@@ -189,6 +226,7 @@ impl StateStats {
             quota_pressure: self.quota_pressure,
             memory_shortage: self.memory_shortage,
             state_stall: self.stall,
+            calls: self.call_counts,
             jobs: self.jobs,
             ..Vitals::default()
         }

@@ -355,3 +355,30 @@ async fn a_missing_route_is_told_from_a_handlers_own_404() {
     assert_error(&ring.call("w1", "missing", &json!({ "key": "a" })).await, "internal", "no POST route");
     assert_error(&ring.call("w1", "find", &json!({ "key": "a" })).await, "not_found", "404");
 }
+
+#[tokio::test]
+async fn no_health_check_passes_while_a_healthy_worker_fails_every_call() {
+    let hanging = json!({ "key": "a", "by": 1, "sleep": 60 });
+    let raising = json!({ "key": "a", "text": "{}", "status": 500 });
+
+    for (operation, body) in [("add", hanging), ("respond", raising)] {
+        let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 1s"), SCRIPTED).await;
+
+        eventually(LIMIT, "the ring is unavailable", || async {
+            assert!(ring.call("w1", operation, &body).await.status >= 500);
+
+            let health = get(ring.node("w1"), "/health?scope=ring").await.text();
+            health.contains("calls fail on every node").then_some(()).ok_or(health)
+        })
+        .await;
+
+        ring.billing.run("status --check", 11).await;
+        let alerts = ring.billing.run("alerts --check", 11).await;
+        assert!(alerts.contains("calls-failing"), "{alerts}");
+
+        // A rejection shows that the handler works.
+        let rejected = json!({ "key": "b", "text": "{}", "status": 409 });
+        ring.call("w1", "respond", &rejected).await;
+        ring.billing.wait_for_line("status", "billing: healthy").await;
+    }
+}

@@ -332,6 +332,26 @@ async fn a_paused_log_is_not_resumed_until_a_snapshot_would_fit() {
 }
 
 #[tokio::test]
+async fn a_replica_is_not_saved_before_its_full_sync_if_that_would_fill_the_disk() {
+    let mut disks = DiskRing::start(&NODES, ADVISED_BYTES).await;
+    disks.write_large_states(1, "first").await;
+    disks.ring.cluster.take("w3").drain(LIMIT).await;
+    disks.write_large_states(1, "last").await;
+
+    // With the sets too small, the returning node is asked to save its replicas. Each is larger than the free space.
+    disks.ring.cluster.take("w2").drain(LIMIT).await;
+    disks.disks["w3"].fill();
+    disks.disks["w3"].free_only(MIB);
+
+    let warning = disks.spawn("w3").wait_log("cannot keep a replica on disk during its full sync", LIMIT).await;
+    assert!(warning.contains("error=a snapshot needs"), "{warning}");
+
+    disks.disks["w3"].free();
+    disks.ring.settled().await;
+    disks.assert_large_states("last").await;
+}
+
+#[tokio::test]
 async fn files_of_an_unfinished_repair_restore_every_call_from_before_the_disk_was_full() {
     let mut disks = DiskRing::start_without_sync(&["w1"], ADVISED_BYTES).await;
     let data_dir = disks.data_dir("w1");

@@ -21,13 +21,32 @@ fn spawn<'a>(ring: &'a mut StatefulRing, name: &str) -> &'a NodeProcess {
     ring.spawn(name, &flags, SCRIPTED)
 }
 
-/// Kills all nodes, and deletes the bucket and the files of `w1`.
-async fn lose_bucket_and_first_disk(ring: &mut StatefulRing) {
-    for name in NODES {
-        ring.cluster.take(name).kill9();
-    }
+#[derive(Clone, Copy)]
+enum Stop {
+    Kill,
+    /// `w1` is the last, and then the only member of the in-sync sets.
+    Drain,
+}
 
+async fn stop_all(ring: &mut StatefulRing, stop: Stop) {
+    let nodes = ["w2", "w3", "w1"].map(|name| ring.cluster.take(name));
+
+    for node in nodes {
+        match stop {
+            Stop::Kill => node.kill9(),
+            Stop::Drain => node.drain(LIMIT).await,
+        }
+    }
+}
+
+async fn lose_bucket(ring: &StatefulRing) {
     ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+}
+
+/// Stops all nodes, and deletes the bucket and the files of `w1`.
+async fn lose_bucket_and_first_disk(ring: &mut StatefulRing, stop: Stop) {
+    stop_all(ring, stop).await;
+    lose_bucket(ring).await;
     std::fs::remove_dir_all(ring.folder_of("w1").join("data")).unwrap();
 }
 
@@ -49,7 +68,7 @@ async fn count_on_all_nodes(ring: &mut StatefulRing) {
 async fn with_empty_founder(founder: &str) -> StatefulRing {
     let mut ring = StatefulRing::new().await;
     count_on_all_nodes(&mut ring).await;
-    lose_bucket_and_first_disk(&mut ring).await;
+    lose_bucket_and_first_disk(&mut ring, Stop::Kill).await;
 
     spawn(&mut ring, founder).wait_ready(LIMIT).await;
     ring
@@ -75,7 +94,7 @@ async fn with_two_used_rings() -> StatefulRing {
 
 /// `w1` has returned with a copy of its files from when it was alone and had counted to 7. The others have counted to
 /// 607, and have returned too. The bucket was lost `earlier_losses` times before.
-async fn with_outdated_founder(earlier_losses: usize) -> StatefulRing {
+async fn with_outdated_founder(earlier_losses: usize, stop: Stop) -> StatefulRing {
     let mut ring = StatefulRing::new().await;
     let data_dir = ring.folder_of("w1").join("data");
     let copy = data_dir.with_extension("copy");
@@ -86,13 +105,13 @@ async fn with_outdated_founder(earlier_losses: usize) -> StatefulRing {
     assert!(Command::new("cp").arg("-Rp").args([&data_dir, &copy]).status().unwrap().success());
 
     for _ in 0..earlier_losses {
-        ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+        lose_bucket(&ring).await;
         spawn(&mut ring, "w1").wait_ready(LIMIT).await;
         ring.cluster.take("w1").drain(LIMIT).await;
     }
 
     count_on_all_nodes(&mut ring).await;
-    lose_bucket_and_first_disk(&mut ring).await;
+    lose_bucket_and_first_disk(&mut ring, stop).await;
     std::fs::rename(&copy, &data_dir).unwrap();
 
     spawn(&mut ring, "w1").wait_ready(LIMIT).await;
@@ -106,7 +125,7 @@ async fn assert_stops_for_returning_nodes(ring: &mut StatefulRing) {
     spawn(ring, "w2").wait_log("the ring serves nothing until you choose", LIMIT).await;
     spawn(ring, "w3").wait_log("the ring serves nothing until you choose", LIMIT).await;
 
-    let choices = ["unavailable", "To keep the new ring, run 'nats-ring forget w2", "To return to the earlier one"];
+    let choices = ["unavailable", "nats-ring forget w2", "To return to"];
     ring.billing.wait_for_output("status", &choices).await;
     ring.billing.run("status --check", 11).await;
 
@@ -115,7 +134,7 @@ async fn assert_stops_for_returning_nodes(ring: &mut StatefulRing) {
 }
 
 async fn return_to_earlier_ring(ring: &mut StatefulRing) {
-    lose_bucket_and_first_disk(ring).await;
+    lose_bucket_and_first_disk(ring, Stop::Kill).await;
 
     for name in ["w2", "w3", "w1"] {
         spawn(ring, name).wait_log("lease acquired", LIMIT).await;
@@ -158,7 +177,7 @@ async fn a_used_ring_stops_and_the_operator_can_return_to_the_earlier_one() {
 
 #[tokio::test]
 async fn a_ring_from_outdated_files_stops_and_the_operator_can_return_to_the_newer_files() {
-    let mut ring = with_outdated_founder(0).await;
+    let mut ring = with_outdated_founder(0, Stop::Kill).await;
     return_to_earlier_ring(&mut ring).await;
 
     wait_for_count(&ring, 607).await;
@@ -167,7 +186,7 @@ async fn a_ring_from_outdated_files_stops_and_the_operator_can_return_to_the_new
 #[tokio::test]
 async fn a_ring_from_outdated_files_stops_and_continues_once_the_operator_gives_up_the_newer_files() {
     for earlier_losses in [0, 1, 2] {
-        let ring = with_outdated_founder(earlier_losses).await;
+        let ring = with_outdated_founder(earlier_losses, Stop::Kill).await;
 
         ring.billing.run("forget w2", 0).await;
         ring.settled().await;
@@ -189,10 +208,46 @@ async fn nodes_that_had_left_do_not_stop_the_last_node_after_the_loss_of_the_buc
 
     assert_eq!(ring.add("w1", "a", 1).await, 601);
     ring.cluster.take("w1").drain(LIMIT).await;
-    ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+    lose_bucket(&ring).await;
 
     for name in NODES {
         spawn(&mut ring, name).wait_ready(LIMIT).await;
+    }
+
+    wait_for_count(&ring, 601).await;
+}
+
+#[tokio::test]
+async fn nodes_that_were_drained_stop_a_ring_from_outdated_files_too() {
+    let mut ring = with_outdated_founder(0, Stop::Drain).await;
+    return_to_earlier_ring(&mut ring).await;
+
+    // The only member of the in-sync sets has lost its files.
+    ring.cluster.take("w1").kill9();
+    ring.billing.wait_for_line("forget w1", "is forgotten").await;
+
+    wait_for_count(&ring, 607).await;
+}
+
+#[tokio::test]
+async fn a_node_that_was_last_to_stop_at_an_earlier_time_may_start_first() {
+    let mut ring = StatefulRing::new().await;
+    count_on_all_nodes(&mut ring).await;
+    stop_all(&mut ring, Stop::Drain).await;
+
+    spawn(&mut ring, "w2");
+    spawn(&mut ring, "w3");
+    wait_for_count(&ring, 600).await;
+    assert_eq!(ring.add("w2", "a", 1).await, 601);
+
+    for name in ["w2", "w3"] {
+        ring.cluster.take(name).drain(LIMIT).await;
+    }
+
+    lose_bucket(&ring).await;
+
+    for name in NODES {
+        spawn(&mut ring, name).wait_log("lease acquired", LIMIT).await;
     }
 
     wait_for_count(&ring, 601).await;

@@ -360,8 +360,9 @@ async fn a_missing_route_is_told_from_a_handlers_own_404() {
 async fn no_health_check_passes_while_a_healthy_worker_fails_every_call() {
     let hanging = json!({ "key": "a", "by": 1, "sleep": 60 });
     let raising = json!({ "key": "a", "text": "{}", "status": 500 });
+    let unusable = json!({ "key": "a", "text": r#"{"publish":[{"subject":"undeclared","body":1}]}"# });
 
-    for (operation, body) in [("add", hanging), ("respond", raising)] {
+    for (operation, body) in [("add", hanging), ("respond", raising), ("respond", unusable)] {
         let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 1s"), SCRIPTED).await;
 
         eventually(LIMIT, "the ring is unavailable", || async {

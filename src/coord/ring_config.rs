@@ -130,6 +130,11 @@ impl RingConfig {
         self.on_loss == OnLoss::Accept && self.on_loss_set_by.is_none()
     }
 
+    /// Whether one node cannot acknowledge a change alone.
+    pub(crate) fn needs_second_replica(&self) -> bool {
+        self.consistency.replicas_needed(self.factor().get()) > 1
+    }
+
     /// How many replicas are a majority of the configured ones.
     pub(crate) fn majority(&self) -> usize {
         Consistency::Quorum.replicas_needed(self.factor().get())

@@ -6,7 +6,8 @@
 //! The first change and the rival both write `config` by compare-and-set, so exactly one of them comes first.
 //!
 //! Likewise, a node whose files are from when it was alone cannot tell whether the ring has grown since, so it resumes
-//! the ring in a new generation. That counts as a used ring, and a node with later files becomes its rival.
+//! the ring in a new generation. Once that may serve, it counts as a used ring, and a node with later files becomes its
+//! rival.
 //!
 //! Each of these records applies to one generation, which a replacement ends.
 
@@ -63,8 +64,8 @@ impl Succession {
 /// The operator's choices. It must fit in an alert's detail.
 pub(crate) fn describe_dispute(rival: &NodeName) -> String {
     format!(
-        "{rival} has the state of an earlier ring. To keep the new ring, run 'nats-ring forget {rival}'. To return to \
-         the earlier one, stop all nodes, delete the bucket, move the files of the new ring's nodes away, and start \
-         those nodes last"
+        "{rival} has state that the ring has lacked since NATS lost its data. To return to that state, stop all nodes, \
+         delete the bucket, move the files of the ring's present members away, and start those last. To give it up, \
+         run 'nats-ring forget {rival}'"
     )
 }

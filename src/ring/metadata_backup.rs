@@ -170,8 +170,8 @@ impl MetadataBackup {
         is_alone.then(|| self.plan.as_ref().map(plan_order).unwrap_or_default())
     }
 
-    /// Whether one node alone began the generation of `meta` from files that are older than the replicas of `node`.
-    /// This backup was saved in the generation `saved_in`.
+    /// Whether one node alone began the generation of `meta` from files that are older than this backup, which `node`
+    /// has saved in the generation `saved_in`.
     pub(crate) fn is_later_than_origin_of(&self, meta: &Meta, node: &NodeName, saved_in: Generation) -> bool {
         let Some(origin) = meta.resumed_alone_at else { return false };
 
@@ -179,10 +179,14 @@ impl MetadataBackup {
         let is_of_fork = claims.any(|claim| meta.has_forked_from(claim.generation, claim.epoch));
         let is_from_before = saved_in < meta.generation || is_of_fork;
 
-        let has_replicas = self.in_sync_nodes().any(|id| id.node == *node);
+        // A node that has drained is in no set, but may know of others that were.
+        let eligible = self.claims.values().flat_map(|known| &known.claim.eligible);
+        let holders = BTreeSet::from_iter(self.in_sync_nodes().chain(eligible).map(|id| &id.node));
+        let has_other_holder = holders.contains(node) || holders.len() > 1;
+
         let has_later_plan = self.plan.as_ref().is_some_and(|plan| plan_order(plan) > origin);
 
-        is_from_before && has_replicas && has_later_plan
+        is_from_before && has_other_holder && has_later_plan
     }
 
     /// Whether `node` is in the partition's in-sync set, and no other node serves the partition.

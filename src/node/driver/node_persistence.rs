@@ -228,6 +228,7 @@ impl NodePersistence {
                 lease,
                 start,
                 voided,
+                is_abandoned: agreed.has_abandoned_files,
                 survives_empty_run: ring.keeps_files_of_earlier_runs(),
             },
             backup: backup.clone(),

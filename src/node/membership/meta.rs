@@ -90,7 +90,7 @@ pub enum MetaError {
         /// The name with the most data.
         node: NodeName,
     },
-    /// A new ring has acknowledged calls, and a node has returned with the state of an earlier one.
+    /// NATS has lost the ring, which has continued without the state in the files of a node that returns now.
     #[error("the ring serves nothing until you choose: {}", describe_dispute(node))]
     TwoRings {
         /// The first node that has returned.
@@ -235,6 +235,10 @@ async fn agree_voiding(
 
                     position.saw(*revision);
 
+                    let is_missing = known.is_some_and(|known| known.is_missing_from(&parts.node, meta));
+                    let has_abandoned_files =
+                        is_missing && rivalry::is_abandoned(parts, meta.generation, meta.nonce).await?;
+
                     return Ok(AgreedMeta {
                         shape,
                         first_epoch: meta.first_epoch,
@@ -242,7 +246,7 @@ async fn agree_voiding(
                         identity,
                         position,
                         voided: meta.voided.clone(),
-                        has_abandoned_files: known.is_some_and(|known| known.is_missing_from(&parts.node, meta)),
+                        has_abandoned_files,
                     });
                 }
             },
@@ -317,7 +321,7 @@ async fn ensure_no_saved_state(parts: &NodeParts) -> Result<(), MetaError> {
 /// reached no peer. After a long absence (`Timing::set_ends_after`, 11 leases), the known ring replaces another only if
 /// it had more members than the other has live leases.
 async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
-    if known.is_missing_from(&parts.node, meta) {
+    if known.is_missing_from(&parts.node, meta) && rivalry::may_serve(parts, meta.generation).await? {
         return rivalry::contest(parts, meta.generation, known.shape.nonce, true).await;
     }
 

@@ -47,6 +47,32 @@ pub(super) async fn contest(
     Ok(true)
 }
 
+/// Whether the ring may serve before a node that joins now has restored its later claims. A ring that needs a second
+/// replica first waits for its nodes, and then writes a plan.
+pub(super) async fn may_serve(parts: &NodeParts, generation: Generation) -> Result<bool, MetaError> {
+    let records = read_records(&*parts.store, WatchScope::Ring).await?;
+
+    let mut has_plan = false;
+    let mut waits = false;
+
+    for update in records {
+        match update.record {
+            Record::Plan(plan) => has_plan = plan.generation == generation,
+            Record::Config(Ok(config)) => waits = config.needs_second_replica(),
+            _ => {}
+        }
+    }
+
+    Ok(has_plan || !waits)
+}
+
+/// Whether an operator has given up the ring `earlier`.
+pub(super) async fn is_abandoned(parts: &NodeParts, generation: Generation, earlier: Uuid) -> Result<bool, MetaError> {
+    let (_, config) = read_config(parts).await?;
+
+    Ok(config.succession.of(generation).is_some_and(|succession| succession.abandoned.contains(&earlier)))
+}
+
 async fn read_config(parts: &NodeParts) -> Result<(Revision, RingConfig), MetaError> {
     for update in read_records(&*parts.store, WatchScope::Ring).await? {
         if let Record::Config(config) = update.record {

@@ -117,6 +117,11 @@ impl BootClocks {
         *self.server_time.lock() = since_1970.map(|time| (time, self.machine.now()));
     }
 
+    /// Ignores the time of NATS if this node has already run at a later one, given as the time since 1970.
+    pub(super) fn has_run_at(&self, since_1970: Duration) {
+        self.server_time.lock().take_if(|(time, _)| *time < since_1970);
+    }
+
     /// The wall-clock time up to which files are aged. If it is too early, deadlines move by no more than the downtime.
     pub(super) fn earliest_wall_clock_ms(&self) -> u64 {
         let own_ms = self.machine.wall_clock_ms();
@@ -181,7 +186,7 @@ mod tests {
         }
 
         fn wall_clock_ms(&self) -> u64 {
-            0
+            10 * DAY_MS
         }
     }
 
@@ -194,6 +199,17 @@ mod tests {
     impl BootClocks {
         fn ask(&self, peer: &Self) {
             self.learn(&peer.node, peer.readings());
+        }
+    }
+
+    #[test]
+    fn the_time_of_nats_counts_only_between_the_last_run_and_the_own_wall_clock() {
+        for (server_day, expected_day) in [(7, 10), (9, 9), (11, 10)] {
+            let node = clocks("a", "first", 1, &Arc::default());
+            node.learn_server_time(Some(Duration::from_millis(server_day * DAY_MS)));
+            node.has_run_at(Duration::from_millis(8 * DAY_MS));
+
+            assert_eq!(node.earliest_wall_clock_ms(), expected_day * DAY_MS, "day {server_day}");
         }
     }
 

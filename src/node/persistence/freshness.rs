@@ -37,6 +37,8 @@ pub(in crate::node) struct PreviousIncarnation {
     pub(in crate::node) start: Option<u64>,
     /// An incarnation of this node whose data the ring has declared void, because it ran on a rolled-back store.
     pub(in crate::node) voided: Option<Uuid>,
+    /// Whether an operator has given up the state in the files.
+    pub(in crate::node) is_abandoned: bool,
     /// Whether the files stay valid if the node has since run without them, as when its volume was not mounted.
     pub(in crate::node) survives_empty_run: bool,
 }
@@ -44,7 +46,7 @@ pub(in crate::node) struct PreviousIncarnation {
 impl PreviousIncarnation {
     /// Rates the files that `incarnation` wrote. `heartbeat` is the last lease renewal count recorded in them, if any.
     pub(super) fn freshness(&self, incarnation: Uuid, heartbeat: Option<u64>) -> Freshness {
-        if self.voided == Some(incarnation) {
+        if self.is_abandoned || self.voided == Some(incarnation) {
             return Freshness::Outdated;
         }
 
@@ -162,7 +164,8 @@ mod tests {
         let freshness_for = |(memory_id, survives_empty_run)| {
             let incarnation = Incarnation { start: 6, id: Uuid::from_u64_pair(memory_id, 6) };
             let lease = Lease { incarnation, state: LeaseState::Left, beat: 9, lease_ms: 3000, resumed: None };
-            let previous = PreviousIncarnation { lease: Some(lease), start: Some(5), voided: None, survives_empty_run };
+            let previous =
+                PreviousIncarnation { lease: Some(lease), start: Some(5), survives_empty_run, ..Default::default() };
 
             previous.freshness(Uuid::from_u64_pair(1, 5), None)
         };

@@ -52,8 +52,8 @@ impl RingAtStart {
 
     /// Whether one node alone may have resumed a partition since this node wrote `saved`.
     pub(in crate::node) fn may_have_ended_wait(&self, me: &NodeName, saved: &MetadataBackup) -> bool {
-        let is_lowered = saved.config.as_ref().is_some_and(needs_second_replica)
-            && self.config.as_ref().is_some_and(|config| !needs_second_replica(config));
+        let is_lowered = saved.config.as_ref().is_some_and(RingConfig::needs_second_replica)
+            && self.config.as_ref().is_some_and(|config| !config.needs_second_replica());
 
         is_lowered || self.is_forgotten(me) || saved.in_sync_nodes().any(|id| self.may_have_lacked_data(id))
     }
@@ -72,8 +72,4 @@ impl RingAtStart {
             _ => true,
         }
     }
-}
-
-fn needs_second_replica(config: &RingConfig) -> bool {
-    config.consistency.replicas_needed(config.factor().get()) > 1
 }

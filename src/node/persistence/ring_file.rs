@@ -7,6 +7,7 @@
 
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -50,6 +51,15 @@ impl RingFile {
         }
 
         Ok(file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash)))
+    }
+
+    /// When the file was last written, as the time since 1970. A running node writes it at least once a minute. Blocks.
+    pub(super) fn written_at(dir: &DataDir) -> io::Result<Option<Duration>> {
+        let path = Self::path(dir);
+        let modified = std::fs::metadata(&path).and_then(|metadata| metadata.modified());
+        let modified = if_present(modified).map_err(at(&path))?;
+
+        Ok(modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok()))
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {

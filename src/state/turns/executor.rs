@@ -161,6 +161,7 @@ impl TurnExecutor {
 
         let call = self.counters.begin_call(&turn.kind);
         let result = self.handler.run(input).await;
+        let result = result.and_then(|output| self.check_output(&output).map(|()| output).map_err(TurnError::Invalid));
 
         if let Some(call) = call {
             call.end(&result);
@@ -171,7 +172,7 @@ impl TurnExecutor {
         }
 
         let finished = match result {
-            Ok(output) => self.check_output(&output).and_then(|()| self.finish_turn(grant, &turn, Ok(output))),
+            Ok(output) => self.finish_turn(grant, &turn, Ok(output)),
             Err(TurnError::Failed(error)) => self.finish_turn(grant, &turn, Err(error)),
             Err(TurnError::Invalid(error)) => Err(error),
             Err(TurnError::Interrupted(error)) => Err(deferred(error)),

@@ -15,7 +15,7 @@ use crate::state::data::partition::PartitionState;
 use crate::state::data::quota::Quota;
 use crate::state::jobs::overview::JobOverview;
 use crate::state::partition::congestion::Congestion;
-use crate::types::{PartitionId, Time, describe_bytes};
+use crate::types::{ErrorCode, PartitionId, Time, describe_bytes};
 
 /// A partition that uses this percentage of its quota raises an alert.
 const QUOTA_ALERT_PERCENT: u64 = 80;
@@ -43,24 +43,29 @@ pub(in crate::state) struct Counters {
 /// A call that the handler is running. It is counted when it is dropped, so that a cancelled one counts as failed.
 pub(super) struct RunningCall<'a> {
     counters: &'a Counters,
-    is_answered: bool,
+    /// `None` if the outcome says nothing about the handler.
+    counter: Option<&'a AtomicU64>,
 }
 
 impl RunningCall<'_> {
     pub(super) fn end(mut self, result: &Result<TurnOutput, TurnError>) {
-        self.is_answered = match result {
-            Ok(_) => true,
-            Err(TurnError::Failed(error)) => is_rejection(error) && !error.is_retryable(),
-            Err(_) => false,
+        let Counters { answered_calls, failed_calls, .. } = self.counters;
+
+        self.counter = match result {
+            Ok(_) => Some(answered_calls),
+            Err(TurnError::Withheld(_) | TurnError::NotStarted(_)) => None,
+            Err(TurnError::Failed(error)) if ErrorCode::named(&error.code) == Some(ErrorCode::Overloaded) => None,
+            Err(TurnError::Failed(error)) if is_rejection(error) && !error.is_retryable() => Some(answered_calls),
+            Err(_) => Some(failed_calls),
         };
     }
 }
 
 impl Drop for RunningCall<'_> {
     fn drop(&mut self) {
-        let counter = if self.is_answered { &self.counters.answered_calls } else { &self.counters.failed_calls };
-
-        counter.fetch_add(1, Ordering::Relaxed);
+        if let Some(counter) = self.counter {
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -69,7 +74,7 @@ impl Counters {
     pub(super) fn begin_call(&self, kind: &TurnKind) -> Option<RunningCall<'_>> {
         let is_call = matches!(kind, TurnKind::Write(_) | TurnKind::Read(..));
 
-        is_call.then(|| RunningCall { counters: self, is_answered: false })
+        is_call.then(|| RunningCall { counters: self, counter: Some(&self.failed_calls) })
     }
 
     /// Counts a turn that has an outcome. The consumer counts those of messages.

@@ -38,7 +38,7 @@ BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-jobs sim-disks sim-watches sim-streams sim-memory sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-sends sim-jobs sim-disks sim-bucket sim-watches sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-release
 .PHONY: test-kubernetes
@@ -231,6 +231,9 @@ sim-disks: ### simulate bad disks and wrong clocks in stateful rings; SEEDS=0..1
 	$(SEED_GROUPS) | xargs -I {} env SIM_DISK_SEEDS={} SIM_DISK_WITHOUT='$(WITHOUT)' \
 		$(TEST_CARGO) test --locked --test sim no_single_disk -- --nocapture
 
+sim-bucket: ### simulate the loss of a stateful ring's bucket, with lost or old files; SEEDS=0..1000
+	$(SEED_GROUPS) | xargs -I {} env SIM_BUCKET_SEEDS={} $(TEST_CARGO) test --locked --test sim after_the_loss -- --nocapture
+
 sim-watches: ### simulate watched reads; SEEDS=0..1000
 	$(SEED_GROUPS) | xargs -I {} env SIM_WATCH_SEEDS={} $(TEST_CARGO) test --locked --test sim watchers_see -- --nocapture
 
@@ -333,6 +336,7 @@ sim-short: ### run the simulation's seeds of `make checks`, which include every 
 	$(MAKE) --no-print-directory sim-jobs SEEDS=6..66
 	$(MAKE) --no-print-directory sim-disks SEEDS=4..54
 	$(MAKE) --no-print-directory sim-disks SEEDS=1000000..1000020
+	$(MAKE) --no-print-directory sim-bucket SEEDS=6..106
 	$(MAKE) --no-print-directory sim-watches SEEDS=6..46
 	SIM_STREAM_SEEDS=10..70 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	$(MAKE) --no-print-directory sim-streams SEEDS=1000010..1000040

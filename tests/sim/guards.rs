@@ -41,6 +41,8 @@ enum Shown {
     ByJobs,
     /// A seed of the simulation of disks: see its `CAUGHT`.
     ByDisks,
+    /// A seed of the simulation of a lost bucket: see its `CAUGHT`.
+    ByBucket,
     /// A seed of the simulation of watches.
     ByWatches,
     /// A seed of the stream consumers' simulation: see its `CAUGHT`.
@@ -51,7 +53,9 @@ enum Shown {
     ByTest,
 }
 
-use Shown::{By, ByCopies, ByDisks, ByJobs, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, ByWatches, With};
+use Shown::{
+    By, ByBucket, ByCopies, ByDisks, ByJobs, ByMachine, BySends, ByServer, ByState, ByStreams, ByTest, ByWatches, With,
+};
 
 /// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
@@ -63,6 +67,7 @@ const STATE: &str = concat!(include_str!("state/mod.rs"), include_str!("state/re
 const SENDS: &str = include_str!("sends/mod.rs");
 const JOBS: &str = include_str!("jobs/mod.rs");
 const DISKS: &str = include_str!("disks/mod.rs");
+const BUCKET: &str = include_str!("lost_bucket/mod.rs");
 const WATCHES: &str = concat!(include_str!("watches.rs"), include_str!("watch_cursors.rs"));
 /// Source of the stream consumers' guard tests.
 const STREAMS: &str = include_str!("streams/mod.rs");
@@ -190,9 +195,9 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::RebootedGivesWay, ByDisks),
     (Guard::QuorumByDefault, ByDisks),
     (Guard::PeersKeepClocks, ByDisks),
-    (Guard::NoRingBesideFiles, ByTest),
-    (Guard::UnusedRingGivesWay, ByTest),
-    (Guard::UsedRingStops, ByTest),
+    (Guard::NoRingBesideFiles, ByBucket),
+    (Guard::UnusedRingGivesWay, ByBucket),
+    (Guard::UsedRingStops, ByBucket),
 ];
 
 /// A seed that fails without the guards and passes with them.
@@ -280,8 +285,8 @@ fn without_any_one_guard_a_seed_breaks() {
             let (others, seed): (&[Guard], u64) = match *shown {
                 By(seed) => (&[], seed),
                 With(others, seed) => (others, seed),
-                ByMachine | ByCopies | ByServer | ByState | BySends | ByJobs | ByDisks | ByWatches | ByStreams
-                | ByTest => {
+                ByMachine | ByCopies | ByServer | ByState | BySends | ByJobs | ByDisks | ByBucket | ByWatches
+                | ByStreams | ByTest => {
                     continue;
                 }
             };
@@ -326,6 +331,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             BySends => in_world(*guard, SENDS, "sends"),
             ByJobs => in_world(*guard, JOBS, "jobs"),
             ByDisks => in_world(*guard, DISKS, "disks"),
+            ByBucket => in_world(*guard, BUCKET, "lost bucket"),
             ByWatches => in_world(*guard, WATCHES, "watches"),
             ByStreams => in_world(*guard, STREAMS, "stream consumers"),
             ByServer => {

@@ -33,6 +33,7 @@ mod jobs;
 mod link_faults;
 mod link_model;
 mod load;
+mod lost_bucket;
 mod memory;
 #[allow(dead_code)]
 #[path = "../memory/planner/optimum.rs"]

@@ -278,7 +278,8 @@ mod tests {
         let config = RingConfig::default();
         let gone = Vec::new();
         let kept = Vec::new();
-        let plan = PlanRecord { version, author: id("a"), generation, members, gone, rows, config, kept };
+        let plan =
+            PlanRecord { version, author: id("a"), generation, members, gone, rows, config, kept, resumed_from: None };
 
         view.plan = Some(plan);
         let epoch = Epoch::new(4);

@@ -267,6 +267,9 @@ pub struct PlanRecord {
     /// Replica assignments left vacant in `rows` for nodes that may return.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<PlanReservation>,
+    /// After metadata loss, the generation and version of the last plan that the nodes had restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_from: Option<(Generation, u64)>,
 }
 
 /// State of a claim.

@@ -5,9 +5,8 @@
 //! replaces the new one if that is still *unused*. Otherwise both have acknowledged calls, and an operator must choose.
 //! The first change and the rival both write `config` by compare-and-set, so exactly one of them comes first.
 //!
-//! Likewise, a node whose files are from when it was alone cannot tell whether the ring has grown since, so it resumes
-//! the ring in a new generation. Once that may serve, it counts as a used ring, and a node with later files becomes its
-//! rival.
+//! Likewise, nodes with files cannot tell whether those are the latest, so they resume the ring in a new generation.
+//! Once that may serve, it counts as a used ring, and a node with later files becomes its rival.
 //!
 //! Each of these records applies to one generation, which a replacement ends.
 

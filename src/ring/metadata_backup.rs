@@ -170,23 +170,26 @@ impl MetadataBackup {
         is_alone.then(|| self.plan.as_ref().map(plan_order).unwrap_or_default())
     }
 
-    /// Whether one node alone began the generation of `meta` from files that are older than this backup, which `node`
-    /// has saved in the generation `saved_in`.
-    pub(crate) fn is_later_than_origin_of(&self, meta: &Meta, node: &NodeName, saved_in: Generation) -> bool {
-        let Some(origin) = meta.resumed_alone_at else { return false };
-
+    /// Whether this backup, which was saved in the generation `saved_in`, knows nothing of the generation of `meta`.
+    pub(crate) fn is_from_before(&self, meta: &Meta, saved_in: Generation) -> bool {
         let mut claims = self.claims.values().map(|known| &known.claim);
-        let is_of_fork = claims.any(|claim| meta.has_forked_from(claim.generation, claim.epoch));
-        let is_from_before = saved_in < meta.generation || is_of_fork;
 
+        saved_in < meta.generation || claims.any(|claim| meta.has_forked_from(claim.generation, claim.epoch))
+    }
+
+    /// Whether, as far as `node` knows, the ring may have changed its state after the plan `origin`.
+    pub(crate) fn has_run_after(&self, origin: (Generation, u64), node: &NodeName) -> bool {
         // A node that has drained is in no set, but may know of others that were.
         let eligible = self.claims.values().flat_map(|known| &known.claim.eligible);
         let holders = BTreeSet::from_iter(self.in_sync_nodes().chain(eligible).map(|id| &id.node));
         let has_other_holder = holders.contains(node) || holders.len() > 1;
 
-        let has_later_plan = self.plan.as_ref().is_some_and(|plan| plan_order(plan) > origin);
+        has_other_holder && self.plan.as_ref().is_some_and(|plan| plan_order(plan) > origin)
+    }
 
-        is_from_before && has_other_holder && has_later_plan
+    /// Whether the ring has had this node, and has not lost it for good.
+    pub(crate) fn expects(&self, node: &NodeName) -> bool {
+        self.expected_nodes.contains(node) || self.in_sync_nodes().any(|id| id.node == *node)
     }
 
     /// Whether `node` is in the partition's in-sync set, and no other node serves the partition.

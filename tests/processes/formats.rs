@@ -90,6 +90,7 @@ fn records() -> Vec<(Key, Record)> {
         rows: vec![vec![one.node.clone()], vec![]],
         config: config.clone().unwrap(),
         kept: Vec::new(),
+        resumed_from: None,
     };
 
     let claim = Claim::new(Generation::new(1), Epoch::new(4), one.clone(), vec![one.clone()], ClaimState::Held);

@@ -157,7 +157,8 @@ mod tests {
         let gone = Vec::new();
         let rows = Vec::new();
         let kept = Vec::new();
-        let plan = PlanRecord { version: 13, author, generation, members, gone, rows, config, kept };
+        let plan =
+            PlanRecord { version: 13, author, generation, members, gone, rows, config, kept, resumed_from: None };
         let counts = |factor, known: &[u64]| untold(&plan, Some(&copies(factor)), known).is_none();
         assert!(counts(1, &[13, 13]));
         assert!(!counts(3, &[13, 13]), "who plans has not heard that three are wanted");

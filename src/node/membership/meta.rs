@@ -137,15 +137,6 @@ pub(in crate::node) struct KnownRing {
     pub(in crate::node) longest_lease: Duration,
 }
 
-impl KnownRing {
-    /// Whether `meta` resumes this ring from older files of one node, and so lacks the state in this node's files.
-    fn is_missing_from(&self, node: &NodeName, meta: &Meta) -> bool {
-        let is_later = |saved: &MetadataBackup| saved.is_later_than_origin_of(meta, node, self.shape.generation);
-
-        meta.nonce == self.shape.nonce && self.saved.as_ref().is_some_and(is_later)
-    }
-}
-
 /// Agrees on `meta` at process start, taking the saved ring file into account.
 pub(in crate::node) async fn agree_at_startup(
     parts: &NodeParts,
@@ -235,9 +226,10 @@ async fn agree_voiding(
 
                     position.saw(*revision);
 
-                    let is_missing = known.is_some_and(|known| known.is_missing_from(&parts.node, meta));
-                    let has_abandoned_files =
-                        is_missing && rivalry::is_abandoned(parts, meta.generation, meta.nonce).await?;
+                    let has_abandoned_files = match known {
+                        Some(known) => rivalry::are_files_abandoned(parts, known, meta).await?,
+                        None => false,
+                    };
 
                     return Ok(AgreedMeta {
                         shape,
@@ -321,7 +313,7 @@ async fn ensure_no_saved_state(parts: &NodeParts) -> Result<(), MetaError> {
 /// reached no peer. After a long absence (`Timing::set_ends_after`, 11 leases), the known ring replaces another only if
 /// it had more members than the other has live leases.
 async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
-    if known.is_missing_from(&parts.node, meta) && rivalry::may_serve(parts, meta.generation).await? {
+    if rivalry::has_later_files(parts, known, meta).await? {
         return rivalry::contest(parts, meta.generation, known.shape.nonce, true).await;
     }
 
@@ -366,12 +358,12 @@ async fn should_restore_from_files(parts: &NodeParts, known: &KnownRing, meta: &
     rivalry::contest(parts, meta.generation, known.shape.nonce, is_related).await
 }
 
-/// Whether a node from the saved in-sync sets has a lease in the store.
+/// Whether a node of the saved ring has a lease in the store.
 async fn has_lease_of_saved_node(parts: &NodeParts, known: &KnownRing) -> Result<bool, MetaError> {
     let leases = read_records(&*parts.store, WatchScope::AllLeases).await?;
-    let mut saved_nodes = known.saved.iter().flat_map(MetadataBackup::in_sync_nodes);
+    let is_saved = |node| known.saved.as_ref().is_some_and(|saved| saved.expects(node));
 
-    Ok(saved_nodes.any(|id| leases.iter().any(|update| matches!(&update.key, Key::Lease(node) if *node == id.node))))
+    Ok(leases.iter().any(|update| matches!(&update.key, Key::Lease(node) if is_saved(node))))
 }
 
 /// Whether the ring in the store has run for less than 11 leases.

@@ -1,11 +1,13 @@
-//! Contests a new stateful ring on behalf of the earlier one in this node's files. `coord::succession` has the rules.
+//! Contests a stateful ring that lacks the state in this node's files. `coord::succession` has the rules.
 
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::meta::MetaError;
-use crate::coord::{CasError, Key, Record, Revision, RingConfig, Rival, Succession, WatchScope, read_records};
+use super::meta::{KnownRing, MetaError};
+use crate::coord::{
+    CasError, ClaimState, Key, Meta, Record, Revision, RingConfig, Rival, Succession, Update, WatchScope, read_records,
+};
 use crate::node::base::NodeParts;
 use crate::types::Generation;
 use crate::types::guard::{Guard, holds};
@@ -47,30 +49,50 @@ pub(super) async fn contest(
     Ok(true)
 }
 
-/// Whether the ring may serve before a node that joins now has restored its later claims. A ring that needs a second
-/// replica first waits for its nodes, and then writes a plan.
-pub(super) async fn may_serve(parts: &NodeParts, generation: Generation) -> Result<bool, MetaError> {
+/// Whether the ring in the store has resumed, or is about to, from files that are older than this node's.
+pub(super) async fn has_later_files(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
+    let is_same_ring = meta.exclusive_kind.is_some() && meta.nonce == known.shape.nonce;
+    let saved = known.saved.as_ref().filter(|saved| is_same_ring && saved.is_from_before(meta, known.shape.generation));
+    let Some(saved) = saved else { return Ok(false) };
+
     let records = read_records(&*parts.store, WatchScope::Ring).await?;
 
-    let mut has_plan = false;
-    let mut waits = false;
+    Ok(final_origin(meta, records).is_some_and(|origin| saved.has_run_after(origin, &parts.node)))
+}
+
+/// The last plan before the generation of `meta`. `None` while a node that joins can still restore a later one, because
+/// the ring waits for its nodes.
+fn final_origin(meta: &Meta, records: Vec<Update>) -> Option<(Generation, u64)> {
+    let mut resumed_from = None;
+    let mut has_served = false;
+    let mut needs_second_replica = false;
 
     for update in records {
         match update.record {
-            Record::Plan(plan) => has_plan = plan.generation == generation,
-            Record::Config(Ok(config)) => waits = config.needs_second_replica(),
+            Record::Plan(plan) if plan.generation == meta.generation => resumed_from = plan.resumed_from,
+            Record::Own(claim) if claim.generation == meta.generation => {
+                has_served |= claim.state != ClaimState::Recovering;
+            }
+            Record::Config(Ok(config)) => needs_second_replica = config.needs_second_replica(),
             _ => {}
         }
     }
 
-    Ok(has_plan || !waits)
+    // A ring of one node waits for no other, and may serve before this node has loaded its files.
+    let is_final = has_served || (meta.resumed_alone_at.is_some() && !needs_second_replica);
+
+    resumed_from.or(meta.resumed_alone_at).filter(|_| is_final)
 }
 
-/// Whether an operator has given up the ring `earlier`.
-pub(super) async fn is_abandoned(parts: &NodeParts, generation: Generation, earlier: Uuid) -> Result<bool, MetaError> {
+/// Whether an operator has given up the later state in this node's files.
+pub(super) async fn are_files_abandoned(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
+    if !has_later_files(parts, known, meta).await? {
+        return Ok(false);
+    }
+
     let (_, config) = read_config(parts).await?;
 
-    Ok(config.succession.of(generation).is_some_and(|succession| succession.abandoned.contains(&earlier)))
+    Ok(config.succession.of(meta.generation).is_some_and(|succession| succession.abandoned.contains(&meta.nonce)))
 }
 
 async fn read_config(parts: &NodeParts) -> Result<(Revision, RingConfig), MetaError> {

@@ -16,6 +16,7 @@ use crate::ring::event::Event;
 use crate::ring::io::Action;
 use crate::ring::machine::generation::fencing;
 use crate::ring::machine::state::{MachineState, PlanInputs, PlanWrite};
+use crate::ring::metadata_backup::plan_order;
 use crate::ring::plan::{self, OwnerSubstitution, PlanConstraints, Planned};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
@@ -104,7 +105,12 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
 
     let version = stored.map_or(0, |plan| plan.version) + 1;
     let generation = state.identity.generation;
-    let plan = PlanRecord { version, author, generation, members, gone, rows, config, kept };
+    let resumed_from = match stored {
+        Some(stored) if stored.generation < generation => Some(plan_order(stored)),
+        stored => stored.and_then(|stored| stored.resumed_from),
+    };
+
+    let plan = PlanRecord { version, author, generation, members, gone, rows, config, kept, resumed_from };
     write_plan(state, plan, unconstrained);
 }
 

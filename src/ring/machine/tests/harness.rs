@@ -156,6 +156,7 @@ pub(super) fn plan(version: u64, members: &[(NodeId, u64)], gone: &[NodeId], row
         rows: rows.split(' ').map(row).collect(),
         config: RingConfig::default(),
         kept: Vec::new(),
+        resumed_from: None,
     };
 
     (Key::Plan, Record::Plan(plan))

@@ -364,7 +364,17 @@ fn initial_store(has_disks: bool) -> Kv {
     config.consistency = if has_disks { Consistency::Quorum } else { config.consistency };
     let kept = Vec::new();
     let rows = vec![Vec::new(); usize::from(PARTITIONS.get())];
-    let plan = PlanRecord { version: VERSIONS, author: owner, generation, members, gone, rows, config, kept };
+    let plan = PlanRecord {
+        version: VERSIONS,
+        author: owner,
+        generation,
+        members,
+        gone,
+        rows,
+        config,
+        kept,
+        resumed_from: None,
+    };
 
     kv.put(&Key::Plan, &Record::Plan(plan), Time::ZERO);
     kv

@@ -6,7 +6,8 @@
 //! The first change and the rival both write `config` by compare-and-set, so exactly one of them comes first.
 //!
 //! Likewise, nodes with files cannot tell whether those are the latest, so they resume the ring in a new generation.
-//! Once that may serve, it counts as a used ring, and a node with later files becomes its rival.
+//! Once that may serve, it counts as a used ring, and a node with later files becomes its rival. So does a node whose
+//! files are ahead of a rolled-back store on which others are serving.
 //!
 //! Each of these records applies to one generation, which a replacement ends.
 

@@ -130,6 +130,7 @@ impl HealthEvidence<'_> {
         for (kind, outage) in [
             (AlertKind::SelfProbeFailing, "requests do not reach"),
             (AlertKind::NetworkFault, "a network fault makes requests fail on"),
+            (AlertKind::CallsFailing, "every call fails on"),
         ] {
             let mut affected = self.active_alerts().remove(kind.name()).unwrap_or_default();
             affected.retain(|node| self.serving.contains(node));
@@ -137,12 +138,8 @@ impl HealthEvidence<'_> {
         }
 
         let down = self.active_alerts().remove(AlertKind::ServiceDown.name()).unwrap_or_default();
-        let failing = self.active_alerts().remove(AlertKind::CallsFailing.name()).unwrap_or_default();
-        let is_affected = |node: &&NodeName| down.contains(node) || failing.contains(node);
-
-        if !self.serving.is_empty() && self.serving.iter().all(is_affected) {
-            let outage = if failing.is_empty() { "the service is down" } else { "calls fail" };
-            reasons.push(format!("{outage} on every node"));
+        if !self.serving.is_empty() && self.serving.iter().all(|node| down.contains(node)) {
+            reasons.push("the service is down on every node".to_owned());
         }
 
         // Only this alert shows whether the failing logs leave too few that work.
@@ -275,15 +272,12 @@ pub(super) mod tests {
     fn the_ring_is_unavailable_only_if_the_service_is_down_on_every_member() {
         let down = NodeName::new("a").unwrap();
         let up = NodeName::new("b").unwrap();
+        let alerts = active_alert(AlertKind::ServiceDown, &down);
+        let mut evidence = HealthEvidence { alerts: &alerts, serving: vec![&down], ..HealthEvidence::default() };
+        assert_eq!(evidence.verdict().status, HealthStatus::Unavailable);
 
-        for kind in [AlertKind::ServiceDown, AlertKind::CallsFailing] {
-            let alerts = active_alert(kind, &down);
-            let mut evidence = HealthEvidence { alerts: &alerts, serving: vec![&down], ..HealthEvidence::default() };
-            assert_eq!(evidence.verdict().status, HealthStatus::Unavailable);
-
-            evidence.serving.push(&up);
-            assert_eq!(evidence.verdict().status, HealthStatus::Degraded);
-        }
+        evidence.serving.push(&up);
+        assert_eq!(evidence.verdict().status, HealthStatus::Degraded);
     }
 
     #[test]

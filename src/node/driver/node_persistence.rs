@@ -121,7 +121,10 @@ impl NodePersistence {
         let dir = Arc::new(persistence.lock(&folder).await?);
         persistence.dir = Some(Arc::clone(&dir));
 
-        let ring_file = persistence.blocking(move |parts| RingFile::read(&dir, parts)).await?;
+        let task_dir = Arc::clone(&dir);
+        let ring_file = persistence.blocking(move |parts| RingFile::read(&task_dir, parts)).await?;
+        dir.boot_clocks.learn_last_run(ring_file.as_ref().and_then(|file| file.written_at));
+
         Ok((persistence, ring_file))
     }
 
@@ -352,7 +355,8 @@ impl NodePersistence {
         let meta = Meta::new(nonce, generation, partitions, key_hash);
         let highest_revision = agreed.position.get();
         let exclusive_kind = self.parts.service.builtin_hooks().exclusive_kind.map(str::to_owned);
-        let file = RingFile { meta, exclusive_kind, highest_revision, previous_membership, backup };
+        let written_at = dir.boot_clocks.wall_clocks();
+        let file = RingFile { meta, exclusive_kind, highest_revision, previous_membership, backup, written_at };
         let guard = Arc::clone(&self.ring_file_lock).lock_owned().await;
 
         let write = move || {

@@ -176,7 +176,23 @@ pub(in crate::node) async fn agree_at_startup(
 
     // Without strangers, nothing needs to be voided, and the first watch compares the revisions.
     let is_behind = records.iter().chain(&leases).all(|update| update.revision < ring_file.highest_revision);
-    if (is_behind && !strangers.is_empty()) || ring_file.backup.is_ahead_of(records, known.shape.generation) {
+    let is_ahead = ring_file.backup.is_ahead_of(records.clone(), known.shape.generation);
+    let mut resumes = (is_behind && !strangers.is_empty()) || is_ahead;
+
+    let RingShape { nonce, generation, .. } = known.shape;
+    let may_have_forked = ring_file.exclusive_kind.is_some() && (is_behind || is_ahead);
+
+    if rivalry::is_rival(parts, generation, &records)
+        || (may_have_forked && rivalry::is_served_by_strangers(parts, &records, &members).await?)
+    {
+        resumes = rivalry::contest(parts, generation, nonce, true).await?;
+
+        if !resumes {
+            return Ok(AgreedMeta { has_abandoned_files: true, ..agreed });
+        }
+    }
+
+    if resumes {
         tracing::warn!(
             "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
         );

@@ -6,11 +6,12 @@ use uuid::Uuid;
 
 use super::meta::{KnownRing, MetaError};
 use crate::coord::{
-    CasError, ClaimState, Key, Meta, Record, Revision, RingConfig, Rival, Succession, Update, WatchScope, read_records,
+    CasError, ClaimState, Key, LeaseState, Meta, Record, Revision, RingConfig, Rival, Succession, Update, WatchScope,
+    read_leases, read_records,
 };
 use crate::node::base::NodeParts;
-use crate::types::Generation;
 use crate::types::guard::{Guard, holds};
+use crate::types::{Generation, NodeId};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -65,7 +66,7 @@ pub(super) async fn has_later_files(parts: &NodeParts, known: &KnownRing, meta: 
 fn final_origin(meta: &Meta, records: Vec<Update>) -> Option<(Generation, u64)> {
     let mut resumed_from = None;
     let mut has_served = false;
-    let mut needs_second_replica = false;
+    let needs_second_replica = config_in(&records).is_some_and(RingConfig::needs_second_replica);
 
     for update in records {
         match update.record {
@@ -73,7 +74,6 @@ fn final_origin(meta: &Meta, records: Vec<Update>) -> Option<(Generation, u64)> 
             Record::Own(claim) if claim.generation == meta.generation => {
                 has_served |= claim.state != ClaimState::Recovering;
             }
-            Record::Config(Ok(config)) => needs_second_replica = config.needs_second_replica(),
             _ => {}
         }
     }
@@ -93,6 +93,47 @@ pub(super) async fn are_files_abandoned(parts: &NodeParts, known: &KnownRing, me
     let (_, config) = read_config(parts).await?;
 
     Ok(config.succession.of(meta.generation).is_some_and(|succession| succession.abandoned.contains(&meta.nonce)))
+}
+
+/// Whether this node has stopped the ring at an earlier attempt to start. `records` are those of the ring's scope.
+pub(super) fn is_rival(parts: &NodeParts, generation: Generation, records: &[Update]) -> bool {
+    let rival = config_in(records).and_then(|config| config.succession.of(generation)?.rival.as_ref());
+
+    rival.is_some_and(|rival| rival.node == parts.node)
+}
+
+/// Whether nodes have started on a rolled-back store, and are enough to acknowledge changes. `known` are the
+/// incarnations in this node's files.
+pub(super) async fn is_served_by_strangers(
+    parts: &NodeParts,
+    records: &[Update],
+    known: &[NodeId],
+) -> Result<bool, MetaError> {
+    let replicas_min = if config_in(records).is_some_and(RingConfig::needs_second_replica) { 2 } else { 1 };
+
+    let owners = Vec::from_iter(records.iter().filter_map(|update| match &update.record {
+        Record::Own(claim) if claim.replicas.len() >= replicas_min => claim.holder().filter(|id| !known.contains(id)),
+        _ => None,
+    }));
+
+    if owners.is_empty() {
+        return Ok(false);
+    }
+
+    // The store also has the claims and leases of the nodes that ran when it was saved, but those renew nothing.
+    let before = read_leases(&*parts.store, WatchScope::AllLeases).await?;
+    tokio::time::sleep(parts.timing.lease / 2).await;
+    let after = read_leases(&*parts.store, WatchScope::AllLeases).await?;
+
+    let mut renewed = after.iter().filter(|lease| lease.state == LeaseState::Live && !before.contains(lease));
+    Ok(renewed.any(|lease| owners.iter().any(|owner| owner.incarnation == lease.incarnation)))
+}
+
+fn config_in(records: &[Update]) -> Option<&RingConfig> {
+    records.iter().find_map(|update| match &update.record {
+        Record::Config(config) => config.as_ref().ok(),
+        _ => None,
+    })
 }
 
 async fn read_config(parts: &NodeParts) -> Result<(Revision, RingConfig), MetaError> {

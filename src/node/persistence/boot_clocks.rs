@@ -2,7 +2,7 @@
 //!
 //! A node dates its files by its boot clock, and a reboot ends that clock. The node then asks the others what the clock
 //! would read now, and so knows the age of its files whatever its wall clock says. See `replication::clock_exchange`.
-//! If none knows, it takes the earlier of its own wall clock and that of NATS.
+//! If none knows, it takes the shorter downtime of those that its own wall clock and that of NATS show.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +32,13 @@ pub(in crate::node) struct ClockReading {
     pub(in crate::node) is_disputed: bool,
 }
 
+/// One moment on the wall clocks of a node and of NATS, in milliseconds since 1970. The fields are a persisted format.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(in crate::node) struct WallClocks {
+    own_ms: u64,
+    server_ms: u64,
+}
+
 #[derive(Debug, Clone, Copy)]
 struct KeptClock {
     since_boot_ms: u64,
@@ -48,11 +55,13 @@ pub(in crate::node) struct BootClocks {
     kept: Mutex<BTreeMap<(NodeName, String), KeptClock>>,
     /// The time since 1970 according to NATS, and when that was read.
     server_time: Mutex<Option<(Duration, Time)>>,
+    /// A moment shortly before the previous process stopped.
+    last_run: Mutex<Option<WallClocks>>,
 }
 
 impl BootClocks {
     pub(in crate::node) fn new(node: NodeName, machine: Arc<dyn HostClocks>) -> Self {
-        Self { node, machine, kept: Mutex::default(), server_time: Mutex::default() }
+        Self { node, machine, kept: Mutex::default(), server_time: Mutex::default(), last_run: Mutex::default() }
     }
 
     /// This node's own clock, and all that it keeps.
@@ -117,18 +126,28 @@ impl BootClocks {
         *self.server_time.lock() = since_1970.map(|time| (time, self.machine.now()));
     }
 
-    /// Ignores the time of NATS if this node has already run at a later one, given as the time since 1970.
-    pub(super) fn has_run_at(&self, since_1970: Duration) {
-        self.server_time.lock().take_if(|(time, _)| *time < since_1970);
+    pub(in crate::node) fn learn_last_run(&self, clocks: Option<WallClocks>) {
+        *self.last_run.lock() = clocks;
+    }
+
+    /// `None` if NATS has not told its time.
+    pub(in crate::node) fn wall_clocks(&self) -> Option<WallClocks> {
+        let (time, read_at) = (*self.server_time.lock())?;
+        let server_time = time + self.machine.now().since(read_at);
+        let server_ms = u64::try_from(server_time.as_millis()).ok()?;
+
+        Some(WallClocks { own_ms: self.machine.wall_clock_ms(), server_ms })
     }
 
     /// The wall-clock time up to which files are aged. If it is too early, deadlines move by no more than the downtime.
     pub(super) fn earliest_wall_clock_ms(&self) -> u64 {
         let own_ms = self.machine.wall_clock_ms();
-        let Some((time, read_at)) = *self.server_time.lock() else { return own_ms };
-        let server_time = time + self.machine.now().since(read_at);
+        let Some((now, last_run)) = self.wall_clocks().zip(*self.last_run.lock()) else { return own_ms };
 
-        u64::try_from(server_time.as_millis()).map_or(own_ms, |server_ms| server_ms.min(own_ms))
+        // A clock that has gone back knows nothing about the downtime.
+        let Some(downtime_ms) = now.server_ms.checked_sub(last_run.server_ms) else { return own_ms };
+
+        own_ms.min(last_run.own_ms.saturating_add(downtime_ms))
     }
 
     pub(super) fn knows_earlier_boot(&self) -> bool {
@@ -203,13 +222,16 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_nats_counts_only_between_the_last_run_and_the_own_wall_clock() {
-        for (server_day, expected_day) in [(7, 10), (9, 9), (11, 10)] {
-            let node = clocks("a", "first", 1, &Arc::default());
-            node.learn_server_time(Some(Duration::from_millis(server_day * DAY_MS)));
-            node.has_run_at(Duration::from_millis(8 * DAY_MS));
+    fn the_downtime_is_the_shorter_one_of_two_wall_clocks() {
+        // The node's own clock shows day 10 now.
+        let cases = [((8, 8), 9, 9), ((8, 8), 11, 10), ((8, 8), 7, 10), ((5, 9), 10, 6), ((9, 2), 3, 10)];
 
-            assert_eq!(node.earliest_wall_clock_ms(), expected_day * DAY_MS, "day {server_day}");
+        for ((own_day, server_day), server_day_now, expected_day) in cases {
+            let node = clocks("a", "first", 1, &Arc::default());
+            node.learn_server_time(Some(Duration::from_millis(server_day_now * DAY_MS)));
+            node.learn_last_run(Some(WallClocks { own_ms: own_day * DAY_MS, server_ms: server_day * DAY_MS }));
+
+            assert_eq!(node.earliest_wall_clock_ms(), expected_day * DAY_MS, "from {own_day} and {server_day}");
         }
     }
 

@@ -81,10 +81,6 @@ pub(in crate::node) fn load(
     dir.remove_temp_files()?;
     dir.adopt_files()?;
 
-    if let Some(written_at) = RingFile::written_at(dir)? {
-        dir.boot_clocks.has_run_at(written_at);
-    }
-
     let files = dir.list()?;
     let stamp = Stamp::read(&dir.lock_file()).map_err(at(&dir.path("lock")))?.unwrap_or_default();
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);

@@ -7,11 +7,11 @@
 
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::boot_clocks::WallClocks;
 use super::files::{DataDir, at, if_present};
 use crate::coord::{Meta, Revision};
 use crate::node::base::NodeParts;
@@ -33,6 +33,9 @@ pub(in crate::node) struct RingFile {
     pub(in crate::node) previous_membership: Option<PreviousMembership>,
     #[serde(rename = "remembered")]
     pub(in crate::node) backup: MetadataBackup,
+    /// Only in a stateful ring.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::node) written_at: Option<WallClocks>,
 }
 
 impl RingFile {
@@ -51,15 +54,6 @@ impl RingFile {
         }
 
         Ok(file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash)))
-    }
-
-    /// When the file was last written, as the time since 1970. A running node writes it at least once a minute. Blocks.
-    pub(super) fn written_at(dir: &DataDir) -> io::Result<Option<Duration>> {
-        let path = Self::path(dir);
-        let modified = std::fs::metadata(&path).and_then(|metadata| metadata.modified());
-        let modified = if_present(modified).map_err(at(&path))?;
-
-        Ok(modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok()))
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {

@@ -339,9 +339,9 @@ pub trait Caller: Send + Sync + 'static {
     }
 }
 
-/// A request can use up all its time before it is routed, such as while its node starts.
+/// A request can use up all its time before it is routed, such as while its node starts, or be refused at once.
 fn within(waited: Duration) -> String {
-    if waited.is_zero() { "in time".to_owned() } else { format!("within {waited:?}") }
+    if waited < Duration::from_millis(10) { "in time".to_owned() } else { format!("within {waited:?}") }
 }
 
 #[cfg(test)]
@@ -353,7 +353,7 @@ mod tests {
         let partition = PartitionId::new(7);
         let message = |waited| CallError::Unavailable { partition, waited, reason: "no owner".to_owned() }.to_string();
 
-        assert!(message(Duration::ZERO).contains("could not be served in time: no owner"));
+        assert!(message(Duration::from_micros(8)).contains("could not be served in time: no owner"));
         assert!(message(Duration::from_secs(2)).contains("could not be served within 2s: no owner"));
     }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::crash_notes;
 use super::recent_turns::{RecentTurns, RunningTurn};
-use super::stats::Counters;
+use super::stats::{Counters, RunningCall};
 use super::store::StateStore;
 use super::subjects::PublishRules;
 use super::transition::{OpenTurn, OwnerResult, TurnCommand, TurnKind, TurnStart, UncommittedOutcome, is_rejection};
@@ -152,8 +152,9 @@ impl TurnExecutor {
         input.attempt = self.store.owned(grant)?.count_attempt(&turn);
         let running = self.recent_turns.begin(&input);
 
-        let take_back = |running: RunningTurn<'_>, error| {
+        let take_back = |running: RunningTurn<'_>, call: Option<RunningCall<'_>>, error| {
             running.discard();
+            call.into_iter().for_each(RunningCall::discard);
             self.store.slot(grant.partition).lock().undo_attempt(&turn);
 
             Err(turn.explain(error, self.has_run(grant, &turn)))
@@ -161,29 +162,25 @@ impl TurnExecutor {
 
         let call = self.counters.begin_call(&turn.kind);
         let result = self.handler.run(input).await;
-        let result = result.and_then(|output| self.check_output(&output).map(|()| output).map_err(TurnError::Invalid));
-
-        if let Some(call) = call {
-            call.end(&result);
-        }
 
         if let Some(work) = noted.filter(|_| crash_notes::has_responded(&result)) {
             crash_notes::erase(&self.store, grant, &work);
         }
 
         let finished = match result {
-            Ok(output) => self.finish_turn(grant, &turn, Ok(output)),
+            Ok(output) => self.check_output(&output).and_then(|()| self.finish_turn(grant, &turn, Ok(output))),
             Err(TurnError::Failed(error)) => self.finish_turn(grant, &turn, Err(error)),
             Err(TurnError::Invalid(error)) => Err(error),
             Err(TurnError::Interrupted(error)) => Err(deferred(error)),
-            Err(TurnError::Withheld(error)) => return take_back(running, error),
-            Err(TurnError::NotStarted(error)) => return take_back(running, deferred(error)),
+            Err(TurnError::Withheld(error)) => return take_back(running, call, error),
+            Err(TurnError::NotStarted(error)) => return take_back(running, call, deferred(error)),
         };
 
         if finished.is_ok() {
             self.counters.count_turn(&turn.kind);
         }
 
+        call.into_iter().for_each(|call| call.end(&finished));
         running.end(error_code_of(&finished));
         finished.map_err(|error| turn.explain(error, true))
     }

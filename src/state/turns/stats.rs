@@ -7,9 +7,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::store::StateStore;
-use super::transition::{TurnKind, is_rejection};
+use super::transition::{OwnerResult, TurnKind, is_rejection};
 use crate::health::{CallCounts, JobCounts, StateOccupancy, Vitals};
-use crate::state::api::handler::{TurnError, TurnOutput};
 use crate::state::api::job_limits::JobLimits;
 use crate::state::data::partition::PartitionState;
 use crate::state::data::quota::Quota;
@@ -43,20 +42,23 @@ pub(in crate::state) struct Counters {
 /// A call that the handler is running. It is counted when it is dropped, so that a cancelled one counts as failed.
 pub(super) struct RunningCall<'a> {
     counters: &'a Counters,
-    /// `None` if the outcome says nothing about the handler.
     counter: Option<&'a AtomicU64>,
 }
 
 impl RunningCall<'_> {
-    pub(super) fn end(mut self, result: &Result<TurnOutput, TurnError>) {
+    /// Ends a call that says nothing about the handler.
+    pub(super) fn discard(mut self) {
+        self.counter = None;
+    }
+
+    pub(super) fn end(mut self, finished: &OwnerResult) {
         let Counters { answered_calls, failed_calls, .. } = self.counters;
 
-        self.counter = match result {
-            Ok(_) => Some(answered_calls),
-            Err(TurnError::Withheld(_) | TurnError::NotStarted(_)) => None,
-            Err(TurnError::Failed(error)) if ErrorCode::named(&error.code) == Some(ErrorCode::Overloaded) => None,
-            Err(TurnError::Failed(error)) if is_rejection(error) && !error.is_retryable() => Some(answered_calls),
-            Err(_) => Some(failed_calls),
+        self.counter = match finished.as_ref().map(|finished| &finished.outcome) {
+            Ok(Ok(_)) => Some(answered_calls),
+            Ok(Err(error)) | Err(error) if ErrorCode::named(&error.code) == Some(ErrorCode::Overloaded) => None,
+            Ok(Err(error)) if is_rejection(error) && !error.is_retryable() => Some(answered_calls),
+            _ => Some(failed_calls),
         };
     }
 }

@@ -121,6 +121,38 @@ async fn with_outdated_founder(earlier_losses: usize, stop: Stop) -> StatefulRin
     ring
 }
 
+/// Like `with_outdated_founder`, but NATS has been restored to the same moment as `w1`.
+async fn with_rolled_back_machine() -> StatefulRing {
+    let mut ring = StatefulRing::new().await;
+    let data_dir = ring.folder_of("w1").join("data");
+    let copy = data_dir.with_extension("copy");
+
+    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
+    ring.add("w1", "a", 7).await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+
+    assert!(Command::new("cp").arg("-Rp").args([&data_dir, &copy]).status().unwrap().success());
+    ring.cluster.server.stop();
+    let server_files = ring.cluster.server.copy_files();
+    ring.cluster.server.start_again();
+
+    count_on_all_nodes(&mut ring).await;
+    stop_all(&mut ring, Stop::Kill).await;
+
+    ring.cluster.server.kill9();
+    ring.cluster.server.restore_files(server_files);
+    ring.cluster.server.start_again();
+
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::rename(&copy, &data_dir).unwrap();
+
+    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
+    assert_eq!(ring.add("w1", "a", 1).await, 8);
+
+    assert_stops_for_returning_nodes(&mut ring).await;
+    ring
+}
+
 async fn assert_stops_for_returning_nodes(ring: &mut StatefulRing) {
     spawn(ring, "w2").wait_log("the ring serves nothing until you choose", LIMIT).await;
     spawn(ring, "w3").wait_log("the ring serves nothing until you choose", LIMIT).await;
@@ -251,4 +283,22 @@ async fn a_node_that_was_last_to_stop_at_an_earlier_time_may_start_first() {
     }
 
     wait_for_count(&ring, 601).await;
+}
+
+#[tokio::test]
+async fn a_ring_on_a_rolled_back_machine_stops_and_the_operator_can_return_to_the_newer_files() {
+    let mut ring = with_rolled_back_machine().await;
+    return_to_earlier_ring(&mut ring).await;
+
+    wait_for_count(&ring, 607).await;
+}
+
+#[tokio::test]
+async fn a_ring_on_a_rolled_back_machine_stops_and_continues_once_the_operator_gives_up_the_newer_files() {
+    let ring = with_rolled_back_machine().await;
+
+    ring.billing.run("forget w2", 0).await;
+    ring.settled().await;
+
+    wait_for_count(&ring, 8).await;
 }

@@ -438,6 +438,24 @@ mod reboot {
     }
 
     #[tokio::test]
+    async fn a_slow_clock_that_a_reboot_corrects_repeats_no_call() {
+        let mut durable = DurableRing { ring: StatefulRing::new().await, partitions: 8, flags: "" };
+        let id_file = durable.ring.folder_of("w1").join("boot_id");
+        std::fs::write(&id_file, BOOT_ID).unwrap();
+
+        let mut command = durable.command("w1");
+        command.env("LD_PRELOAD", preload::build("tests/processes/workers/stateful/reboot.c"));
+        command.env("REBOOT_ID_FILE", id_file).env("REBOOT_SECONDS_AHEAD", format!("-{}", CLOCK_AHEAD.as_secs()));
+        durable.ring.cluster.spawn_command("w1", command).wait_ready(LIMIT).await;
+
+        durable.increment(KEYS, "retried").await;
+        durable.crash(&["w1"]);
+        durable.spawn("w1").wait_ready(LIMIT).await;
+
+        assert_eq!(durable.increment(KEYS, "retried").await, [1; KEYS]);
+    }
+
+    #[tokio::test]
     async fn two_nodes_that_reboot_keep_their_replicas_and_serve_without_the_third() {
         let mut durable = DurableRing::start("").await;
         durable.increment(KEYS, "first").await;

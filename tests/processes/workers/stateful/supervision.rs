@@ -361,15 +361,16 @@ async fn no_health_check_passes_while_a_healthy_worker_fails_every_call() {
     let hanging = json!({ "key": "a", "by": 1, "sleep": 60 });
     let raising = json!({ "key": "a", "text": "{}", "status": 500 });
     let unusable = json!({ "key": "a", "text": r#"{"publish":[{"subject":"undeclared","body":1}]}"# });
+    let oversized = json!({ "key": "a", "text": r#"{"state":"FILLER"}"#, "filler": 900_000 });
 
-    for (operation, body) in [("add", hanging), ("respond", raising), ("respond", unusable)] {
+    for (operation, body) in [("add", hanging), ("respond", raising), ("respond", unusable), ("respond", oversized)] {
         let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 1s"), SCRIPTED).await;
 
         eventually(LIMIT, "the ring is unavailable", || async {
-            assert!(ring.call("w1", operation, &body).await.status >= 500);
+            assert_ne!(ring.call("w1", operation, &body).await.status, 200);
 
             let health = get(ring.node("w1"), "/health?scope=ring").await.text();
-            health.contains("calls fail on every node").then_some(()).ok_or(health)
+            health.contains("every call fails on w1").then_some(()).ok_or(health)
         })
         .await;
 

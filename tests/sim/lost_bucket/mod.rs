@@ -23,6 +23,9 @@ const NEW_NAME: &str = "d";
 const START_GAPS: [Duration; 4] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(5), LONG_GAP];
 const LONG_GAP: Duration = Duration::from_secs(60);
 
+/// Seeds that have found a fault.
+const REGRESSIONS: [u64; 5] = [46, 286, 361, 552, 1071];
+
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
 const CAUGHT: [(Guard, u64, &str); 3] = [
     (Guard::NoRingBesideFiles, 0, "an acknowledged call is never lost"),
@@ -184,6 +187,13 @@ fn after_the_loss_of_the_bucket_a_ring_has_every_call_or_serves_nothing() {
 
     // Half of the rings must serve again, or the check has had too little to compare.
     seeds::assert_enough_work(selected, 1, "keys that are served again");
+}
+
+#[test]
+fn the_seeds_that_once_lost_a_call_pass() {
+    for seed in REGRESSIONS {
+        assert_eq!(run_seed(seed), Ok(()), "seed {seed}");
+    }
 }
 
 #[test]

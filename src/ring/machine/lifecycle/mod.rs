@@ -14,9 +14,7 @@ use crate::types::guard::{self, Guard};
 
 /// Performs the stage transitions and lease writes that are due.
 pub(super) fn advance(state: &mut MachineState) {
-    if state.stage == Stage::HoldingOff
-        && ((state.now >= hold_off_end(state) && restore::is_finished(state)) || is_generation_established(state))
-    {
+    if state.stage == Stage::HoldingOff && may_seek_lease(state) {
         state.stage = Stage::Seeking { renewals_seen: 0, wait_reported: false };
     }
 
@@ -41,6 +39,16 @@ pub(super) fn advance(state: &mut MachineState) {
     {
         shutdown::finish_now(state);
     }
+}
+
+fn may_seek_lease(state: &MachineState) -> bool {
+    if !is_generation_established(state) {
+        return state.now >= hold_off_end(state) && restore::is_finished(state);
+    }
+
+    // With its lease, a node that has files counts as back. That can end the wait for a claim that it has yet to
+    // replace.
+    state.restoring.saved_by.is_none() || restore::is_finished(state)
 }
 
 /// When the gates of the previous generation have closed.

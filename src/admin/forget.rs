@@ -11,8 +11,8 @@ use super::bucket_view::BucketView;
 use super::config::{ATTEMPTS_MAX, ConfigUpdate, update_config};
 use super::error::AdminError;
 use super::types::ConfigChange;
-use crate::coord::{CasError, Key, Member, MemberState, Record};
-use crate::types::{NodeName, OUTCOME_UNKNOWN};
+use crate::coord::{CasError, Key, Member, MemberFacts, MemberState, Record, Revision};
+use crate::types::{Incarnation, NodeName, OUTCOME_UNKNOWN};
 
 /// Marks the node as left, then removes its cordon and pins. Each step can be repeated.
 pub(super) async fn forget(bucket: &RingBucket, node: &NodeName) -> Result<ConfigChange, AdminError> {
@@ -60,6 +60,10 @@ fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>,
         return Err(AdminError::AlreadyMember { node: node.clone() });
     }
 
+    if let Some(incarnation) = unannounced_holder(view, node) {
+        return Ok(Some(forgotten_member(incarnation)));
+    }
+
     let config = view.effective_config();
     let known = view.known_nodes();
 
@@ -76,14 +80,40 @@ fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>,
     Ok((left != *stored).then_some(left))
 }
 
+/// The last incarnation of a node that claims list, but that has no member record, as after metadata loss.
+fn unannounced_holder(view: &BucketView, node: &NodeName) -> Option<Incarnation> {
+    if view.members.contains_key(node) {
+        return None;
+    }
+
+    let listed = view.claims.values().flat_map(|claim| claim.replicas.iter().chain(&claim.eligible));
+    let last_listed = listed.filter(|id| id.node == *node).max_by_key(|id| id.incarnation.start)?;
+
+    Some(view.leases.get(node).map_or(last_listed.incarnation, |lease| lease.incarnation))
+}
+
+fn forgotten_member(incarnation: Incarnation) -> Member {
+    Member {
+        incarnation,
+        since: Revision::NONE,
+        state: MemberState::Left,
+        zone: None,
+        weight: 1,
+        http: None,
+        facts: MemberFacts::default(),
+        excluded: Vec::new(),
+        replicates: false,
+        return_ms: 0,
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::coord::{Lease, LeaseState, Revision};
-    use crate::types::Incarnation;
+    use crate::coord::{Lease, LeaseState};
 
     #[test]
     fn a_drained_node_counts_as_forgotten_only_after_the_command() {
@@ -96,7 +126,7 @@ mod tests {
             zone: None,
             weight: 1,
             http: None,
-            facts: crate::coord::MemberFacts::default(),
+            facts: MemberFacts::default(),
             excluded: Vec::new(),
             replicates: true,
             return_ms: 0,

@@ -329,7 +329,7 @@ async fn ensure_no_saved_state(parts: &NodeParts) -> Result<(), MetaError> {
 /// reached no peer. After a long absence (`Timing::set_ends_after`, 11 leases), the known ring replaces another only if
 /// it had more members than the other has live leases.
 async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
-    if rivalry::has_later_files(parts, known, meta).await? {
+    if guard::holds(Guard::UsedRingStops) && rivalry::has_later_files(parts, known, meta).await? {
         return rivalry::contest(parts, meta.generation, known.shape.nonce, true).await;
     }
 

@@ -252,11 +252,13 @@ async fn nodes_that_had_left_do_not_stop_the_last_node_after_the_loss_of_the_buc
 #[tokio::test]
 async fn nodes_that_were_drained_stop_a_ring_from_outdated_files_too() {
     let mut ring = with_outdated_founder(0, Stop::Drain).await;
-    return_to_earlier_ring(&mut ring).await;
+    lose_bucket_and_first_disk(&mut ring, Stop::Kill).await;
 
-    // The only member of the in-sync sets has lost its files.
-    ring.cluster.take("w1").kill9();
-    ring.billing.wait_for_line("forget w1", "is forgotten").await;
+    // The only member of the in-sync sets has no files any more, and NATS has no record of it.
+    spawn(&mut ring, "w2");
+    spawn(&mut ring, "w3");
+    ring.billing.wait_for_line("alerts", "wait for the data of these nodes: w1").await;
+    ring.billing.run("forget w1", 0).await;
 
     wait_for_count(&ring, 607).await;
 }

@@ -28,9 +28,9 @@ const REGRESSIONS: [u64; 5] = [46, 286, 361, 552, 1071];
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
 const CAUGHT: [(Guard, u64, &str); 3] = [
-    (Guard::NoRingBesideFiles, 0, "an acknowledged call is never lost"),
-    (Guard::UnusedRingGivesWay, 0, "an acknowledged call is never lost"),
-    (Guard::UsedRingStops, 0, "an acknowledged call is never lost"),
+    (Guard::NoRingBesideFiles, 3, "no empty ring runs beside its files"),
+    (Guard::UnusedRingGivesWay, 69, "an acknowledged call is never lost"),
+    (Guard::UsedRingStops, 41, "an acknowledged call is never lost"),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,9 +138,12 @@ async fn start_all(site: &mut Site, names: Vec<&'static str>, mishap: Mishap) ->
         result.has_long_gap |= gap == LONG_GAP;
         site.ring.advance(gap).await;
 
+        let has_new_founder = site.running() == [NEW_NAME];
+        let is_beside_files = mishap == Mishap::Renamed && has_new_founder;
+        ensure(!is_beside_files, "no empty ring runs beside its files", String::new)?;
+
         // A ring that has been used for long, by a node that the earlier one never had, is unrelated to that.
-        let may_call = mishap != Mishap::Replaced || site.running() != [NEW_NAME];
-        if may_call && gap == LONG_GAP && site.rng.hits(0.7) {
+        if !has_new_founder && gap == LONG_GAP && site.rng.hits(0.7) {
             site.try_append().await;
         }
     }

@@ -28,7 +28,7 @@ const REGRESSIONS: [u64; 5] = [46, 286, 361, 552, 1071];
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
 const CAUGHT: [(Guard, u64, &str); 3] = [
-    (Guard::NoRingBesideFiles, 3, "no empty ring runs beside its files"),
+    (Guard::NoRingBesideFiles, 8, "no empty ring runs beside its files"),
     (Guard::UnusedRingGivesWay, 69, "an acknowledged call is never lost"),
     (Guard::UsedRingStops, 41, "an acknowledged call is never lost"),
 ];

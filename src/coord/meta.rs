@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_generation_has_forked_from_the_same_or_a_later_one_with_an_earlier_date() {
-        let dated = |generation, unix_seconds| {
+        let dated = |generation, unix_seconds: u64| {
             let mut meta = Meta::new(Uuid::nil(), Generation::new(generation), PartitionCount::DEFAULT, KeyHash::Xxh3);
             meta.set_date(Duration::from_secs(1_800_000_000 + unix_seconds));
             meta

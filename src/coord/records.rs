@@ -311,6 +311,11 @@ impl Claim {
         Self { generation, epoch, owner, replicas, state, eligible: Vec::new(), last_write: None }
     }
 
+    /// Whether its owner has finished recovering the partition in `generation`.
+    pub(crate) fn has_served_in(&self, generation: Generation) -> bool {
+        self.generation == generation && self.state != ClaimState::Recovering
+    }
+
     /// The claim that replaces this one in the same epoch. The caller must decide which nodes remain eligible.
     pub(crate) fn with_set(&self, replicas: Vec<NodeId>, eligible: Vec<NodeId>) -> Self {
         Self { eligible, ..Self::new(self.generation, self.epoch, self.owner.clone(), replicas, self.state) }

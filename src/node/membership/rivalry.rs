@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 use super::meta::{KnownRing, MetaError};
 use crate::coord::{
-    CasError, ClaimState, Key, LeaseState, Meta, Record, Revision, RingConfig, Rival, Succession, Update, WatchScope,
-    read_leases, read_records,
+    CasError, Key, LeaseState, Meta, Record, Revision, RingConfig, Rival, Succession, Update, WatchScope, read_leases,
+    read_records,
 };
 use crate::node::base::NodeParts;
 use crate::types::guard::{Guard, holds};
@@ -71,9 +71,7 @@ fn final_origin(meta: &Meta, records: Vec<Update>) -> Option<(Generation, u64)> 
     for update in records {
         match update.record {
             Record::Plan(plan) if plan.generation == meta.generation => resumed_from = plan.resumed_from,
-            Record::Own(claim) if claim.generation == meta.generation => {
-                has_served |= claim.state != ClaimState::Recovering;
-            }
+            Record::Own(claim) => has_served |= claim.has_served_in(meta.generation),
             _ => {}
         }
     }
@@ -84,9 +82,10 @@ fn final_origin(meta: &Meta, records: Vec<Update>) -> Option<(Generation, u64)> 
     resumed_from.or(meta.resumed_alone_at).filter(|_| is_final)
 }
 
-/// Whether an operator has given up the later state in this node's files.
+/// Whether an operator has given up this node's files, and their claims could outrank those of the ring. Files of an
+/// earlier generation give way by themselves, and still count for the partitions that wait for them.
 pub(super) async fn are_files_abandoned(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
-    if !has_later_files(parts, known, meta).await? {
+    if known.shape.generation < meta.generation || !has_later_files(parts, known, meta).await? {
         return Ok(false);
     }
 

@@ -153,11 +153,5 @@ fn describe_shortage(partition: PartitionId, replicas: ReplicationState) -> Stri
     let ReplicationState { in_sync, factor, consistency } = replicas;
     let needed = consistency.replicas_needed(factor);
 
-    let shortage =
-        format!("needs {needed} in-sync replicas of partition {partition}, but it has {in_sync} of {factor}");
-
-    // An owner also demands this level while its ring waits for an operator's choice.
-    let advice = if consistency == Consistency::Strong { " ('nats-ring status' says why)" } else { "" };
-
-    format!("{consistency} {shortage}{advice}")
+    format!("{consistency} needs {needed} in-sync replicas of partition {partition}, but it has {in_sync} of {factor}")
 }

@@ -14,9 +14,8 @@ use super::reservations;
 use crate::coord::{Key, PlanMember, PlanRecord, PlanReservation, Record, Revision, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Action;
-use crate::ring::machine::generation::fencing;
+use crate::ring::machine::generation::{fencing, restore};
 use crate::ring::machine::state::{MachineState, PlanInputs, PlanWrite};
-use crate::ring::metadata_backup::plan_order;
 use crate::ring::plan::{self, OwnerSubstitution, PlanConstraints, Planned};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
@@ -105,11 +104,7 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
 
     let version = stored.map_or(0, |plan| plan.version) + 1;
     let generation = state.identity.generation;
-    let resumed_from = match stored {
-        Some(stored) if stored.generation < generation => Some(plan_order(stored)),
-        stored => stored.and_then(|stored| stored.resumed_from),
-    };
-
+    let resumed_from = restore::resumed_from(state);
     let plan = PlanRecord { version, author, generation, members, gone, rows, config, kept, resumed_from };
     write_plan(state, plan, unconstrained);
 }

@@ -18,7 +18,7 @@ use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, PartitionId, Time, Version};
+use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId, Time, Version};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -211,6 +211,23 @@ fn replaceable_config(view: &View, restoring: &RestoreState) -> Option<Revision>
     };
 
     is_replaceable.then_some(config.revision)
+}
+
+/// The last plan before this generation that any node has brought back in time, which is before a partition was served.
+pub(crate) fn resumed_from(state: &MachineState) -> Option<(Generation, u64)> {
+    let generation = state.identity.generation;
+    let plan = &state.view.plan.as_ref()?.record;
+    let planned = if plan.generation < generation { Some(plan_order(plan)) } else { plan.resumed_from };
+
+    if !generation.has_former() || state.view.claims.values().any(|seen| seen.record.has_served_in(generation)) {
+        return planned;
+    }
+
+    // Once this generation has a plan, a returning node restores only its claims.
+    let rejoined = state.view.leases.values().filter_map(|seen| seen.record.resumed?.knew);
+    let known = rejoined.filter(|knew| knew.generation < generation).map(|knew| (knew.generation, knew.plan));
+
+    known.chain(planned).max()
 }
 
 /// Whether this is a claim of an earlier generation that may be only another node's outdated copy. An owner restores

@@ -304,3 +304,18 @@ async fn a_ring_on_a_rolled_back_machine_stops_and_continues_once_the_operator_g
 
     wait_for_count(&ring, 8).await;
 }
+
+#[tokio::test]
+async fn a_late_node_does_not_stop_a_ring_that_has_waited_for_later_files_than_its_own() {
+    let mut ring = StatefulRing::new().await;
+    count_on_all_nodes(&mut ring).await;
+    stop_all(&mut ring, Stop::Drain).await;
+    lose_bucket(&ring).await;
+
+    spawn(&mut ring, "w2").wait_log("plan written", LIMIT).await;
+    spawn(&mut ring, "w1");
+    wait_for_count(&ring, 600).await;
+
+    spawn(&mut ring, "w3").wait_ready(LIMIT).await;
+    wait_for_count(&ring, 600).await;
+}

@@ -338,6 +338,15 @@ async fn a_replica_is_not_saved_before_its_full_sync_if_that_would_fill_the_disk
     disks.ring.cluster.take("w3").drain(LIMIT).await;
     disks.write_large_states(1, "last").await;
 
+    // After a restart, the owners have no recent changes with which `w3` could fill its disk before any full sync.
+    let crashed = ["w1", "w2"].map(|name| disks.ring.cluster.take(name));
+    crashed.iter().for_each(NodeProcess::kill9);
+
+    disks.spawn("w1");
+    disks.spawn("w2").wait_ready(LIMIT).await;
+    disks.ring.node("w1").wait_ready(LIMIT).await;
+    disks.ring.billing.wait_for_line("status", "billing: healthy").await;
+
     // With the sets too small, the returning node is asked to save its replicas. Each is larger than the free space.
     disks.ring.cluster.take("w2").drain(LIMIT).await;
     disks.disks["w3"].fill();

@@ -422,8 +422,10 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
     }
 
     let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
-    let saved = from_files.filter(|_| has_state).and_then(|known| known.saved.as_ref());
-    let resumed_alone_at = saved.and_then(|saved| saved.plan_if_alone(&parts.node));
+    let resumed_alone_at = match from_files {
+        Some(KnownRing { saved: Some(saved), .. }) if has_state => saved.plan_if_alone(&parts.node),
+        _ => None,
+    };
 
     let from_files = match from_files {
         Some(known) => Some((known.shape.clone(), known.longest_lease)),

@@ -79,7 +79,11 @@ fn final_origin(meta: &Meta, records: Vec<Update>) -> Option<(Generation, u64)> 
     // A ring of one node waits for no other, and may serve before this node has loaded its files.
     let is_final = has_served || (meta.resumed_alone_at.is_some() && !needs_second_replica);
 
-    resumed_from.or(meta.resumed_alone_at).filter(|_| is_final)
+    if !is_final {
+        return None;
+    }
+
+    resumed_from.or(meta.resumed_alone_at)
 }
 
 /// Whether an operator has given up this node's files, and their claims could outrank those of the ring. Files of an

@@ -132,7 +132,8 @@ impl BootClocks {
 
     /// `None` if NATS has not told its time.
     pub(in crate::node) fn wall_clocks(&self) -> Option<WallClocks> {
-        let (time, read_at) = (*self.server_time.lock())?;
+        let reading = *self.server_time.lock();
+        let (time, read_at) = reading?;
         let server_time = time + self.machine.now().since(read_at);
         let server_ms = u64::try_from(server_time.as_millis()).ok()?;
 

@@ -212,6 +212,11 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// The server's time at the last write of the key, if the key exists and the store tells.
+    async fn written_at(&self, _key: &str) -> Result<Option<Duration>, StoreError> {
+        Ok(None)
+    }
+
     /// Finds a stream that captures any of `subjects`, which must share their first token.
     async fn answering_stream(&self, _subjects: &[String]) -> Result<Option<AnsweringStream>, StoreError> {
         Ok(None)

@@ -25,16 +25,18 @@ pub(crate) struct Succession {
     /// The ring has not acknowledged a change yet.
     pub(crate) is_unused: bool,
     pub(crate) rival: Option<Rival>,
-    /// The IDs of the earlier rings that an operator has given up.
-    pub(crate) abandoned: BTreeSet<Uuid>,
+    /// The rivals whose rings an operator has given up.
+    pub(crate) abandoned: BTreeSet<Rival>,
 }
 
 /// A node with the files of an earlier ring.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Rival {
     pub(crate) node: NodeName,
     /// That ring's ID.
     pub(crate) ring: Uuid,
+    /// Random. Rollbacks can fork one ring several times in a generation.
+    pub(crate) dispute: Uuid,
 }
 
 impl Default for Succession {
@@ -57,7 +59,15 @@ impl Succession {
     pub(crate) fn forget(&mut self, node: &NodeName) {
         let forgotten = self.rival.take_if(|rival| rival.node == *node);
 
-        self.abandoned.extend(forgotten.map(|rival| rival.ring));
+        self.abandoned.extend(forgotten);
+    }
+
+    /// Whether an operator has given up the files of `ring` that have the record `saved`. Files that know of that
+    /// choice are those that the operator has kept.
+    pub(crate) fn has_abandoned(&self, ring: Uuid, saved: Option<&Self>) -> bool {
+        let is_known = |rival: &Rival| saved.is_some_and(|saved| saved.abandoned.contains(rival));
+
+        self.abandoned.iter().any(|rival| rival.ring == ring && !is_known(rival))
     }
 }
 
@@ -68,4 +78,33 @@ pub(crate) fn describe_dispute(rival: &NodeName) -> String {
          delete the bucket, move the files of the ring's present members away, and start those last. To give it up, \
          run 'nats-ring forget {rival}'"
     )
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn after_forgetting(mut succession: Succession, dispute: u128) -> Succession {
+        let node = NodeName::new("a").unwrap();
+        succession.rival = Some(Rival { node: node.clone(), ring: Uuid::nil(), dispute: Uuid::from_u128(dispute) });
+        succession.forget(&node);
+
+        succession
+    }
+
+    #[test]
+    fn a_choice_gives_up_only_the_files_that_were_saved_without_it() {
+        let before = Succession::default();
+        let once = after_forgetting(before.clone(), 1);
+        let twice = after_forgetting(once.clone(), 2);
+
+        assert!(once.has_abandoned(Uuid::nil(), None));
+        assert!(once.has_abandoned(Uuid::nil(), Some(&before)));
+        assert!(twice.has_abandoned(Uuid::nil(), Some(&once)));
+
+        assert!(!once.has_abandoned(Uuid::max(), None));
+        assert!(!once.has_abandoned(Uuid::nil(), Some(&once)));
+        assert!(!once.has_abandoned(Uuid::nil(), Some(&twice)));
+    }
 }

@@ -103,6 +103,9 @@ pub(crate) struct HealthReport {
     /// Whether the node's write-ahead log fails, and its service needs it.
     #[serde(default, rename = "log_failing", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_log_failing: bool,
+    /// Whether the node is suspended, and does not serve with its followers' confirmation either.
+    #[serde(default, rename = "stopped_serving", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_stopped_serving: bool,
     pub(crate) activity: Option<NodeActivity>,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
     #[serde(rename = "good_for_ms")]

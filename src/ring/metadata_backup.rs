@@ -177,6 +177,11 @@ impl MetadataBackup {
         saved_in < meta.generation || claims.any(|claim| meta.has_forked_from(claim.generation, claim.epoch))
     }
 
+    /// Whether the newest known plan is of a generation before `generation`.
+    pub(super) fn has_plan_before(&self, generation: Generation) -> bool {
+        self.plan.as_ref().is_some_and(|plan| plan.generation < generation)
+    }
+
     /// Whether, as far as `node` knows, the ring may have changed its state after the plan `origin`.
     pub(crate) fn has_run_after(&self, origin: (Generation, u64), node: &NodeName) -> bool {
         // A node that has drained is in no set, but may know of others that were.

@@ -105,7 +105,7 @@ pub struct NatsStore {
     /// The requested number of stream replicas, for recreating the bucket.
     replicas: Option<usize>,
     /// Set by `open`, which nodes use. A node drops its data if the store's identity changes, so its identity comes
-    /// from `meta_write_stamp`. A client only reloads the ring, so the stream's less reliable creation time is enough.
+    /// from the `write_stamp` of `meta`. A client only reloads the ring, so the stream's less reliable creation time is enough.
     for_node: bool,
     tuning: WatchTuning,
     warnings: warnings::BucketWarnings,
@@ -256,20 +256,18 @@ impl NatsStore {
         last.value.is_none().then_some(last.revision)
     }
 
-    /// Revision and timestamp of `meta`, which is never deleted. The pair identifies a write uniquely. The stream's
+    /// Revision and timestamp of the key's last write. The pair identifies a write uniquely. The stream's
     /// creation time is unreliable: several server versions lose it if the stream is edited between two restarts.
-    async fn meta_write_stamp(&self) -> Result<Option<(u64, OffsetDateTime)>, StoreError> {
-        let key = Key::Meta.text();
-        match self.bucket.stream.get_last_raw_message_by_subject(&self.subject(&key)).await {
+    async fn write_stamp(&self, key: &str) -> Result<Option<(u64, OffsetDateTime)>, StoreError> {
+        match self.bucket.stream.get_last_raw_message_by_subject(&self.subject(key)).await {
             Ok(last) => return Ok(Some((last.sequence, last.time))),
             Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => return Ok(None),
-            Err(error) => tracing::debug!(%error, "cannot read 'meta' from the bucket's leader"),
+            Err(error) => tracing::debug!(%error, key, "cannot read a key from the bucket's leader"),
         }
 
         // The user may lack permission to query the leader, so read from any replica. A replica may lag, but `meta` is
         // written only when the ring is created or recovers from metadata loss.
-        let entry =
-            self.bucket.entry(key.as_str()).await.map_err(|error| StoreError(format!("key '{key}': {error}")))?;
+        let entry = self.bucket.entry(key).await.map_err(|error| StoreError(format!("key '{key}': {error}")))?;
         Ok(entry.map(|entry| (entry.revision, entry.created)))
     }
 
@@ -412,7 +410,7 @@ impl Store for NatsStore {
             return Err(StoreError(format!("bucket '{}': {reason}", self.bucket.name)));
         }
 
-        let meta = if self.for_node { self.meta_write_stamp().await? } else { None };
+        let meta = if self.for_node { self.write_stamp(&Key::Meta.text()).await? } else { None };
         Ok(StoreIdentity(match meta {
             Some((revision, at)) => format!("meta {revision} of {at}"),
             None => format!("created {}", info.created),
@@ -430,6 +428,12 @@ impl Store for NatsStore {
         let time = humantime::parse_rfc3339(info["ts"].as_str()?).ok()?;
 
         time.duration_since(std::time::UNIX_EPOCH).ok()
+    }
+
+    async fn written_at(&self, key: &str) -> Result<Option<Duration>, StoreError> {
+        let stamp = self.write_stamp(key).await?;
+
+        Ok(stamp.and_then(|(_, time)| (time - OffsetDateTime::UNIX_EPOCH).try_into().ok()))
     }
 
     fn unfit_for_new_ring(&self) -> Option<String> {

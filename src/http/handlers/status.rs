@@ -136,8 +136,7 @@ pub(in crate::http) async fn health(State(state): State<StatusState>, uri: Uri) 
 }
 
 async fn ring_health(view: &dyn NodeView) -> Result<Json<Value>, ApiError> {
-    let status = view.status();
-    let verdict = RingHealth::observe(view, status.clone()).await.verdict;
+    let RingHealth { verdict, status, .. } = RingHealth::observe(view, view.status()).await;
 
     if verdict.status != HealthStatus::Unavailable {
         return Ok(Json(json!({

@@ -1,20 +1,21 @@
 //! Collects the evidence for the ring's health verdict from one node's view.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::bodies;
 use super::view::NodeView;
 use crate::health::{AlertKind, HealthEvidence, HealthReport, HealthVerdict, expected_replicas};
-use crate::node::{Phase, Ring, Status};
+use crate::node::{PartitionState, Phase, Ring, Status};
 use crate::types::NodeName;
 
 const NATS_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(in crate::http) struct RingHealth {
     pub(in crate::http) verdict: HealthVerdict,
-    /// With two distinctions that `/ring` does not make: a withdrawn node has not failed, and the replica of a failed
-    /// node is missing even in a small ring.
-    pub(super) status: Status,
+    /// With distinctions that `/ring` does not make: a withdrawn node has not failed, the replica of a failed node is
+    /// missing even in a small ring, and another node may be suspended.
+    pub(in crate::http) status: Status,
     /// Why this node's view may be out of date, if it may be.
     pub(super) staleness: Option<String>,
 }
@@ -23,6 +24,7 @@ impl RingHealth {
     pub(in crate::http) async fn observe(view: &dyn NodeView, mut status: Status) -> Self {
         if let Some(ring) = view.ring_handle() {
             mark_withdrawn_nodes(ring, &mut status);
+            mark_partitions_of_suspended_nodes(ring, &mut status);
         }
         mark_missing_replicas(&mut status);
 
@@ -114,6 +116,22 @@ fn mark_withdrawn_nodes(ring: &Ring, status: &mut Status) {
     for member in status.members.iter_mut().filter(|member| matches!(member.state, "unreachable" | "joining")) {
         if board.fresh_report(&member.node, now).is_some_and(|report| report.is_withdrawn) {
             member.state = "withdrawn";
+        }
+    }
+}
+
+fn mark_partitions_of_suspended_nodes(ring: &Ring, status: &mut Status) {
+    let (board, now) = ring.health_board();
+    let others = status.members.iter().map(|member| &member.node).filter(|node| **node != status.node);
+    let reports = others.filter_map(|node| Some((node.clone(), board.fresh_report(node, now)?)));
+    let suspended = BTreeMap::from_iter(reports.filter(|(node, report)| is_suspended(status, node, Some(report))));
+
+    for partition in &mut status.partitions {
+        let Some(report) = partition.owner.as_ref().and_then(|owner| suspended.get(owner)) else { continue };
+
+        // A suspended node needs the confirmation of a follower.
+        if report.has_stopped_serving || partition.replicas.len() <= 1 {
+            partition.state = PartitionState::Orphaned;
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::node::events::EventSender;
 use crate::node::handoff::Hooks;
 use crate::node::ingress::LocalQueries;
 use crate::node::membership::failed_disk;
-use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta};
+use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta, rivalry};
 use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas, RingFile};
 use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::{NetworkStatus, Router};
@@ -165,6 +165,12 @@ impl NodeRunner {
                 tracing::warn!("replicas on disk ignored: other nodes saw this node run after they were saved");
                 self.persistence.reject_loaded_files().await;
                 RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
+            }
+
+            if self.is_overtaken()
+                && let Err(error) = self.contest(&agreed.shape, &carried).await
+            {
+                break Err(error.into());
             }
 
             if let Err(error) = self.apply_withdrawal(&hooks, &agreed.shape).await {
@@ -325,6 +331,11 @@ impl NodeRunner {
         machine.is_some_and(|machine| machine.lock().has_outdated_files())
     }
 
+    fn is_overtaken(&self) -> bool {
+        let machine = self.view.borrow().machine.clone();
+        machine.is_some_and(|machine| machine.lock().is_overtaken())
+    }
+
     fn is_leaving(&self) -> bool {
         *self.commands.borrow() == NodeCommand::Drain || self.leave.requested.is_cancelled()
     }
@@ -336,27 +347,45 @@ impl NodeRunner {
         shape: &RingShape,
         carried: &CarriedState,
     ) -> Result<Option<AgreedMeta>, MetaError> {
-        let known = KnownRing {
+        let known = self.known_ring(shape, carried);
+        let agree = || async {
+            self.parts.store.ensure().await.map_err(|error| MetaError::Store(error.to_string()))?;
+            meta::agree(&self.parts, Some(&known)).await
+        };
+
+        self.retry_on_store(agree).await
+    }
+
+    /// Stops the ring, which lacks this node's state. Succeeds if an operator has given that state up meanwhile.
+    async fn contest(&self, shape: &RingShape, carried: &CarriedState) -> Result<(), MetaError> {
+        let known = self.known_ring(shape, carried);
+
+        self.retry_on_store(|| rivalry::contest(&self.parts, shape.generation, &known, true)).await.map(drop)
+    }
+
+    fn known_ring(&self, shape: &RingShape, carried: &CarriedState) -> KnownRing {
+        KnownRing {
             shape: shape.clone(),
             config: carried.backup.config.clone(),
             members: carried.previous_membership.as_ref().map_or(0, |membership| membership.members.len()),
             saved: None,
             last_renewal: Some(carried.last_renewal),
             longest_lease: self.view.borrow().longest_lease(),
-        };
+        }
+    }
 
+    /// Retries for as long as the store is unavailable. Returns `None` if the node is asked to leave meanwhile.
+    async fn retry_on_store<T, F>(&self, attempt: impl Fn() -> F) -> Result<Option<T>, MetaError>
+    where
+        F: Future<Output = Result<T, MetaError>>,
+    {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
-            let agreed = match self.parts.store.ensure().await {
-                Ok(()) => meta::agree(&self.parts, Some(&known)).await,
-                Err(error) => Err(MetaError::Store(error.to_string())),
-            };
-
-            match agreed {
+            match attempt().await {
                 Err(MetaError::Store(reason) | MetaError::Refused(reason)) => {
                     tracing::warn!(reason, "cannot use the ring's bucket yet; retrying");
                 }
-                agreed => return agreed.map(Some),
+                result => return result.map(Some),
             }
 
             if self.is_leaving() {

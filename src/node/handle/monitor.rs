@@ -164,6 +164,7 @@ struct Monitor {
     is_log_failing: bool,
     /// The checks in a row that have contradicted `is_log_failing`.
     contrary_log_checks: u32,
+    has_stopped_serving: bool,
     /// The reading for the last published report, and the activity in that report.
     reading: ActivityReading,
     activity: NodeActivity,
@@ -185,6 +186,7 @@ impl Monitor {
             unable_to_serve: None,
             is_log_failing: false,
             contrary_log_checks: 0,
+            has_stopped_serving: false,
             reading: ActivityReading { at: ring.inner.started, ..ActivityReading::default() },
             activity: NodeActivity::default(),
             next_reading_at: Time::ZERO,
@@ -248,6 +250,12 @@ impl Monitor {
             self.next_report_at = self.earliest_report_at;
         }
 
+        let has_stopped_serving = ring.suspended().is_some_and(|suspended| !suspended.serves_with_copies);
+        if has_stopped_serving != self.has_stopped_serving {
+            self.has_stopped_serving = has_stopped_serving;
+            self.next_report_at = self.earliest_report_at;
+        }
+
         if now >= self.next_stats_at {
             self.next_stats_at = now + STATS_INTERVAL;
             record_stats(ring, &vitals, &load);
@@ -274,6 +282,7 @@ impl Monitor {
             is_withdrawn: signals.withdrawal_reason.is_some(),
             unable_to_serve: self.unable_to_serve.clone(),
             is_log_failing: self.is_log_failing,
+            has_stopped_serving,
             valid_for_ms,
         };
         let health_table = ring.inner.router.health();

@@ -12,7 +12,7 @@ use crate::coord::{
     StoreIdentity, WatchScope, describe_dispute, read_leases, read_meta, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
-use crate::node::persistence::{RingFile, last_ring, other_node_with_files};
+use crate::node::persistence::{RingFile, WallClocks, last_ring, other_node_with_files};
 use crate::ring::MetadataBackup;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, Generation, NodeId, NodeName, Time};
@@ -179,13 +179,16 @@ pub(in crate::node) async fn agree_at_startup(
     let is_ahead = ring_file.backup.is_ahead_of(records.clone(), known.shape.generation);
     let mut resumes = (is_behind && !strangers.is_empty()) || is_ahead;
 
-    let RingShape { nonce, generation, .. } = known.shape;
+    let generation = known.shape.generation;
     let may_have_forked = ring_file.exclusive_kind.is_some() && (is_behind || is_ahead);
+    let saved_at = ring_file.written_at.map(WallClocks::server_time);
 
-    if rivalry::is_rival(parts, generation, &records)
-        || (may_have_forked && rivalry::is_served_by_strangers(parts, &records, &members).await?)
-    {
-        resumes = rivalry::contest(parts, generation, nonce, true).await?;
+    let has_forked = may_have_forked
+        && (rivalry::is_fork_on_record(&known, &records)
+            || rivalry::have_strangers_served(parts, &records, &members, saved_at).await?);
+
+    if has_forked || rivalry::is_rival(parts, generation, &records) {
+        resumes = rivalry::contest(parts, generation, &known, true).await?;
 
         if !resumes {
             return Ok(AgreedMeta { has_abandoned_files: true, ..agreed });
@@ -330,7 +333,7 @@ async fn ensure_no_saved_state(parts: &NodeParts) -> Result<(), MetaError> {
 /// it had more members than the other has live leases.
 async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
     if guard::holds(Guard::UsedRingStops) && rivalry::has_later_files(parts, known, meta).await? {
-        return rivalry::contest(parts, meta.generation, known.shape.nonce, true).await;
+        return rivalry::contest(parts, meta.generation, known, true).await;
     }
 
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
@@ -371,7 +374,7 @@ async fn should_restore_from_files(parts: &NodeParts, known: &KnownRing, meta: &
 
     let is_related = is_young || has_lease_of_saved_node(parts, known).await?;
 
-    rivalry::contest(parts, meta.generation, known.shape.nonce, is_related).await
+    rivalry::contest(parts, meta.generation, known, is_related).await
 }
 
 /// Whether a node of the saved ring has a lease in the store.

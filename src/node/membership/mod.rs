@@ -14,7 +14,7 @@ pub(super) mod own_lease;
 pub(super) mod owner_syncs;
 mod publisher;
 mod replaced_ring;
-mod rivalry;
+pub(super) mod rivalry;
 pub(super) mod stream_check;
 mod view;
 mod watches;

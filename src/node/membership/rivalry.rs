@@ -1,8 +1,7 @@
 //! Contests a stateful ring that lacks the state in this node's files. `coord::succession` has the rules.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
-
-use uuid::Uuid;
 
 use super::meta::{KnownRing, MetaError};
 use crate::coord::{
@@ -15,15 +14,15 @@ use crate::types::{Generation, NodeId};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stops the ring in the store, which is in `generation`, and returns whether the ring `earlier` replaces it. A used
-/// ring that is not `is_related` to the earlier one, by its age or its nodes, is left alone.
+/// Stops the ring in the store, which is in `generation`, and returns whether the `known` ring replaces it. A used
+/// ring that is not `is_related` to the known one, by its age or its nodes, is left alone.
 ///
 /// # Errors
 /// [`MetaError::TwoRings`] until an operator has chosen.
-pub(super) async fn contest(
+pub(in crate::node) async fn contest(
     parts: &NodeParts,
     generation: Generation,
-    earlier: Uuid,
+    known: &KnownRing,
     is_related: bool,
 ) -> Result<bool, MetaError> {
     let (revision, mut config) = read_config(parts).await?;
@@ -31,11 +30,12 @@ pub(super) async fn contest(
 
     let gives_way = succession.is_unused && holds(Guard::UnusedRingGivesWay);
 
-    if succession.abandoned.contains(&earlier) || !(is_related || gives_way) {
+    if is_abandoned(known, &succession) || !(is_related || gives_way) {
         return Ok(false);
     }
 
-    let rival = succession.rival.clone().unwrap_or(Rival { node: parts.node.clone(), ring: earlier });
+    let this_node = || Rival { node: parts.node.clone(), ring: known.shape.nonce, dispute: parts.chance.uuid() };
+    let rival = succession.rival.clone().unwrap_or_else(this_node);
 
     if succession.rival.is_none() {
         config.succession = succession.clone();
@@ -95,35 +95,61 @@ pub(super) async fn are_files_abandoned(parts: &NodeParts, known: &KnownRing, me
 
     let (_, config) = read_config(parts).await?;
 
-    Ok(config.succession.of(meta.generation).is_some_and(|succession| succession.abandoned.contains(&meta.nonce)))
+    Ok(config.succession.of(meta.generation).is_some_and(|succession| is_abandoned(known, succession)))
 }
 
-/// Whether this node has stopped the ring at an earlier attempt to start. `records` are those of the ring's scope.
+fn is_abandoned(known: &KnownRing, succession: &Succession) -> bool {
+    let saved = known.config.as_ref().map(|config| &config.succession);
+
+    succession.has_abandoned(known.shape.nonce, saved)
+}
+
+/// Whether files that are ahead of a rolled-back store are disputed or have been given up, which holds whether or not
+/// the ring is running. `records` are those of the ring's scope.
+pub(super) fn is_fork_on_record(known: &KnownRing, records: &[Update]) -> bool {
+    let succession = config_in(records).and_then(|config| config.succession.of(known.shape.generation));
+
+    succession.is_some_and(|succession| succession.rival.is_some() || is_abandoned(known, succession))
+}
+
+/// Whether this node has stopped the ring at an earlier attempt to start.
 pub(super) fn is_rival(parts: &NodeParts, generation: Generation, records: &[Update]) -> bool {
     let rival = config_in(records).and_then(|config| config.succession.of(generation)?.rival.as_ref());
 
     rival.is_some_and(|rival| rival.node == parts.node)
 }
 
-/// Whether nodes have started on a rolled-back store, and are enough to acknowledge changes. `known` are the
-/// incarnations in this node's files.
-pub(super) async fn is_served_by_strangers(
+/// Whether nodes have started on a rolled-back store, and were enough to acknowledge changes. `known` are the
+/// incarnations in this node's files, which were saved at the server's time `saved_at`.
+pub(super) async fn have_strangers_served(
     parts: &NodeParts,
     records: &[Update],
     known: &[NodeId],
+    saved_at: Option<Duration>,
 ) -> Result<bool, MetaError> {
     let replicas_min = if config_in(records).is_some_and(RingConfig::needs_second_replica) { 2 } else { 1 };
 
-    let owners = Vec::from_iter(records.iter().filter_map(|update| match &update.record {
-        Record::Own(claim) if claim.replicas.len() >= replicas_min => claim.holder().filter(|id| !known.contains(id)),
+    let claims = records.iter().filter_map(|update| match &update.record {
+        Record::Own(claim) if claim.replicas.len() >= replicas_min => Some(claim),
         _ => None,
-    }));
+    });
+    let owners = BTreeSet::from_iter(claims.map(|claim| &claim.owner).filter(|id| !known.contains(id)));
 
     if owners.is_empty() {
         return Ok(false);
     }
 
-    // The store also has the claims and leases of the nodes that ran when it was saved, but those renew nothing.
+    // The store also has the claims and leases of the nodes that ran when it was saved, which was before these files.
+    for owner in &owners {
+        let renewed_at = parts.store.written_at(&Key::Lease(owner.node.clone()).text()).await;
+        let renewed_at = renewed_at.map_err(|error| MetaError::Store(error.to_string()))?;
+
+        if saved_at.is_some() && renewed_at > saved_at {
+            return Ok(true);
+        }
+    }
+
+    // The server's clock may have been rolled back with it.
     let before = read_leases(&*parts.store, WatchScope::AllLeases).await?;
     tokio::time::sleep(parts.timing.lease / 2).await;
     let after = read_leases(&*parts.store, WatchScope::AllLeases).await?;

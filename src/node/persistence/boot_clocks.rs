@@ -39,6 +39,12 @@ pub(in crate::node) struct WallClocks {
     server_ms: u64,
 }
 
+impl WallClocks {
+    pub(in crate::node) fn server_time(self) -> Duration {
+        Duration::from_millis(self.server_ms)
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 struct KeptClock {
     since_boot_ms: u64,

@@ -47,7 +47,7 @@ mod wal_writer;
 
 pub(super) use alert::PersistenceAlert;
 pub(super) use archive::report_unused;
-pub(super) use boot_clocks::{BootClocks, ClockReading};
+pub(super) use boot_clocks::{BootClocks, ClockReading, WallClocks};
 pub(super) use checkpoint::{write_checkpoints, write_log};
 pub(super) use data_dir::DataDirOptions;
 pub(super) use fallback::FallbackStore;

@@ -28,6 +28,8 @@ pub(super) fn step(state: &mut MachineState, now: Time, inputs: impl IntoIterato
     if state.stage != Stage::Over {
         if restore::has_outlived_files(state) {
             shutdown::restart_without_replicas(state);
+        } else if succession::is_overtaken(state) {
+            shutdown::end_as_overtaken(state);
         }
 
         advance(state);

@@ -482,6 +482,11 @@ impl Machine {
         self.state.restoring.has_outdated_files
     }
 
+    /// Whether this incarnation ended because other nodes serve older state than this node's.
+    pub(crate) fn is_overtaken(&self) -> bool {
+        self.state.restoring.is_overtaken
+    }
+
     /// Whether a held claim of `epoch` or later has this incarnation in its in-sync set.
     pub(crate) fn is_in_sync_since(&self, partition: PartitionId, epoch: Epoch) -> bool {
         let claim = self.claim(partition);

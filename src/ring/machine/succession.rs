@@ -1,8 +1,11 @@
-//! Marks a new stateful ring as used before it acknowledges its first change. `coord::succession` has the rules.
+//! Marks a new stateful ring as used before it acknowledges its first change, and notices a ring that has resumed
+//! without this node's later state. `coord::succession` has the rules.
 
 use super::coordinator::safe_defaults;
+use super::generation::restore;
 use super::state::MachineState;
 use crate::coord::{Rival, Succession};
+use crate::types::guard::{Guard, holds};
 
 fn current(state: &MachineState) -> Option<&Succession> {
     let config = state.view.config.as_ref()?;
@@ -17,6 +20,33 @@ pub(super) fn is_unused(state: &MachineState) -> bool {
 /// The node because of which the ring must serve nothing.
 pub(super) fn rival(state: &MachineState) -> Option<&Rival> {
     current(state)?.rival.as_ref()
+}
+
+/// Whether this node has yet to join, and knows a later plan than the one from which the ring has resumed.
+fn has_later_state(state: &MachineState) -> bool {
+    let is_joining = state.lease.is_none() && state.ring_seen;
+    if !is_joining || !state.identity.facts.recovers_disks || !holds(Guard::UsedRingStops) {
+        return false;
+    }
+
+    let backup = &state.restoring.backup;
+    let is_abandoned = current(state).is_some_and(|succession| !succession.abandoned.is_empty());
+    if is_abandoned || !backup.has_plan_before(state.identity.generation) {
+        return false;
+    }
+
+    restore::resumed_from(state).is_some_and(|origin| backup.has_run_after(origin, &state.identity.node))
+}
+
+/// Whether other nodes have claimed a partition from older state. The claim may still wait for this node.
+pub(super) fn may_be_overtaken(state: &MachineState) -> bool {
+    has_later_state(state) && state.view.claims.values().any(|seen| seen.record.generation == state.identity.generation)
+}
+
+/// Whether other nodes have served a partition from older state.
+pub(super) fn is_overtaken(state: &MachineState) -> bool {
+    has_later_state(state)
+        && state.view.claims.values().any(|seen| seen.record.has_served_in(state.identity.generation))
 }
 
 pub(super) fn config_changed(state: &mut MachineState) {

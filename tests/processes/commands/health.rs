@@ -69,6 +69,36 @@ async fn all_interfaces_show_one_verdict_that_names_the_dead_nodes() {
 }
 
 #[tokio::test]
+async fn a_node_without_partitions_reports_that_suspended_owners_have_stopped_serving() {
+    let mut cluster = Cluster::start();
+    for name in ["idle", "owner"] {
+        cluster.spawn(name, &["--lease", "1s"]).wait_ready(READY).await;
+    }
+
+    cli_json(&cluster, &["cordon", "idle"]).await;
+    eventually(READY, "one node owns everything", || async {
+        let ring = cluster.get(0, "/ring").await?.json();
+        let is_moved = ring["partitions"].as_array().unwrap().iter().all(|partition| partition["owner"] == "owner");
+        is_moved.then_some(()).ok_or_else(|| ring.to_string())
+    })
+    .await;
+
+    // JetStream now rejects every heartbeat, as on a full disk.
+    let jetstream = async_nats::jetstream::new(async_nats::connect(cluster.server.url()).await.unwrap());
+    let mut config = jetstream.get_stream("KV_ring-cache-platform").await.unwrap().cached_info().config.clone();
+    config.max_message_size = 1;
+    jetstream.update_stream(config).await.unwrap();
+
+    eventually(READY, "the health check fails", || async {
+        let answer = cluster.get(0, "/health?scope=ring").await?;
+        let is_reported = answer.status == 503 && answer.json()["not_served"] == 64;
+        is_reported.then_some(()).ok_or_else(|| answer.text())
+    })
+    .await;
+    assert_ne!(cluster.get(0, "/get?key=a").await.unwrap().status, 404);
+}
+
+#[tokio::test]
 async fn status_reports_a_failover_that_finishes_while_it_waits_for_the_frozen_node() {
     let cluster = start_cluster().await;
     cluster.nodes[2].sigstop();

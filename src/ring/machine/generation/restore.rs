@@ -14,6 +14,7 @@ use super::fencing;
 use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{MachineState, RestoreState, Wakes};
+use crate::ring::machine::succession;
 use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
@@ -147,11 +148,14 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
 /// Whether every record that this node is responsible for has been restored, or the time limit has passed.
 pub(crate) fn is_finished(state: &MachineState) -> bool {
     let restoring = &state.restoring;
-    let deadline = state.started_at + fencing::longest_lease(state) * (1 + MAX_DELAY_LEASES);
     let is_done =
         || restoring.writes.is_empty() && restoring.remaining.iter().all(|key| restoring.waits_for_owner(key));
 
-    state.now >= deadline || is_done()
+    state.now >= deadline(state) || (is_done() && !succession::may_be_overtaken(state))
+}
+
+fn deadline(state: &MachineState) -> Time {
+    state.started_at + fencing::longest_lease(state) * (1 + MAX_DELAY_LEASES)
 }
 
 /// When restoring may begin. By then every node has seen the new generation, and will not mistake the old records
@@ -286,5 +290,9 @@ pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
 pub(crate) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
     if !state.restoring.remaining.is_empty() {
         wakes.extend([restore_start_time(state), state.restoring.retry_at, owner_grace_deadline(state)]);
+    }
+
+    if succession::may_be_overtaken(state) {
+        wakes.extend([deadline(state)]);
     }
 }

@@ -237,6 +237,12 @@ pub(crate) fn restart_without_replicas(state: &mut MachineState) {
     withdraw(state, "this node's files are outdated".to_owned());
 }
 
+/// Ends the incarnation before it has a lease, so that the node can contest the ring with its state intact.
+pub(crate) fn end_as_overtaken(state: &mut MachineState) {
+    state.restoring.is_overtaken = true;
+    withdraw(state, "the ring has resumed without this node's state".to_owned());
+}
+
 /// Ends the incarnation as if it had been evicted.
 pub(crate) fn withdraw(state: &mut MachineState, reason: String) {
     match state.stage {

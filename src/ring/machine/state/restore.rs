@@ -33,6 +33,8 @@ pub(crate) struct RestoreState {
     pub(crate) saved_by: Option<Incarnation>,
     /// Whether this incarnation ends because those files have turned out to be an old copy.
     pub(crate) has_outdated_files: bool,
+    /// Whether it ends because other nodes serve older state than this node's.
+    pub(crate) is_overtaken: bool,
 }
 
 impl RestoreState {

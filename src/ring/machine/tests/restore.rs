@@ -14,18 +14,23 @@ fn own(start: u64, sequence: u64) -> NodeId {
     NodeId { node: name("n1"), incarnation: Incarnation { start, id: Uuid::from_u64_pair(7, sequence) } }
 }
 
-/// Starts the next incarnation of an `n1` that saw the first list of records in generation 1, against a store that
-/// contains the second.
-fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Harness, Vec<String>) {
+/// The backup of a node that saw these records in generation 1.
+fn backup_of(seen: Vec<(Key, Record)>) -> MetadataBackup {
     let mut before = Harness::after_reset_with_replicas(None);
     before.machine.state.identity.generation = Generation::new(1);
 
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
     before.feed(Input::RingSnapshot(seen));
 
+    before.machine.backup()
+}
+
+/// Starts the next incarnation of an `n1` that saw the first list of records in generation 1, against a store that
+/// contains the second.
+fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Harness, Vec<String>) {
     let mut harness = Harness::after_reset_with_replicas(None);
     harness.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
-    harness.remember(before.machine.backup());
+    harness.remember(backup_of(seen));
 
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
@@ -119,4 +124,64 @@ fn a_service_without_replication_has_nothing_to_restore() {
     harness.remember(MetadataBackup::default());
     assert!(restore::is_finished(&harness.machine.state));
     assert_eq!(harness.machine.partition_wait(PartitionId::new(0)), None);
+}
+
+/// A stateful `n1` that knows plan 9 of a ring with `n2`. `n3` has resumed from plan `origin`, and is recovering.
+fn late_node(origin: u64) -> Harness {
+    let (key, Record::Own(mut known)) = claim(0, own(1, 1), 5, ClaimState::Held) else { unreachable!() };
+    known.replicas.push(id("n2", 1));
+    let seen = vec![plan(9, &[(own(1, 1), 5)], &[], "n1"), (key, Record::Own(known))];
+
+    let (key, Record::Plan(mut resumed)) = plan(1, &[(id("n3", 1), 5)], &[], "n3") else { unreachable!() };
+    resumed.generation = Generation::new(2);
+    resumed.resumed_from = Some((Generation::new(1), origin));
+    let stored = vec![(key, Record::Plan(resumed)), resumed_claim(ClaimState::Recovering)];
+
+    let mut harness = Harness::after_reset_with_replicas(None);
+    harness.machine.state.identity.facts.recovers_disks = true;
+    harness.remember(backup_of(seen));
+    harness.machine.state.restoring.saved_by = Some(own(1, 1).incarnation);
+
+    let stored = stored.into_iter().map(|record| harness.put(record)).collect();
+    harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+    harness.feed(Input::RingSnapshot(stored));
+    harness.wake_at(LEASE_MS);
+
+    harness
+}
+
+fn resumed_claim(state: ClaimState) -> (Key, Record) {
+    let (key, Record::Own(mut resumed)) = claim(0, id("n3", 1), 3, state) else { unreachable!() };
+    resumed.generation = Generation::new(2);
+
+    (key, Record::Own(resumed))
+}
+
+fn seeks_lease(harness: &Harness) -> bool {
+    harness.pending.iter().any(|pending| pending.key == Key::Lease(name("n1")))
+}
+
+#[test]
+fn a_node_with_later_files_notices_a_ring_that_begins_to_serve_while_it_starts() {
+    let mut harness = late_node(4);
+    assert!(!seeks_lease(&harness) && !harness.machine.is_overtaken());
+
+    harness.see(resumed_claim(ClaimState::Held));
+    assert!(!seeks_lease(&harness) && harness.machine.is_overtaken());
+}
+
+#[test]
+fn a_node_with_later_files_joins_a_recovery_that_does_not_finish_without_it() {
+    let mut harness = late_node(4);
+    harness.wake_at(LEASE_MS * 4);
+
+    assert!(seeks_lease(&harness) && !harness.machine.is_overtaken());
+}
+
+#[test]
+fn a_node_joins_a_ring_that_has_resumed_from_its_own_plan() {
+    let mut harness = late_node(9);
+    harness.see(resumed_claim(ClaimState::Held));
+
+    assert!(seeks_lease(&harness) && !harness.machine.is_overtaken());
 }

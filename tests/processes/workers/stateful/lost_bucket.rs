@@ -1,5 +1,6 @@
 //! NATS has lost its store, and `w1` starts without its files or with old ones, before the nodes that have theirs.
 
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -28,14 +29,18 @@ enum Stop {
     Drain,
 }
 
-async fn stop_all(ring: &mut StatefulRing, stop: Stop) {
-    let nodes = ["w2", "w3", "w1"].map(|name| ring.cluster.take(name));
+async fn stop_node(ring: &mut StatefulRing, name: &str, stop: Stop) {
+    let node = ring.cluster.take(name);
 
-    for node in nodes {
-        match stop {
-            Stop::Kill => node.kill9(),
-            Stop::Drain => node.drain(LIMIT).await,
-        }
+    match stop {
+        Stop::Kill => node.kill9(),
+        Stop::Drain => node.drain(LIMIT).await,
+    }
+}
+
+async fn stop_all(ring: &mut StatefulRing, stop: Stop) {
+    for name in ["w2", "w3", "w1"] {
+        stop_node(ring, name, stop).await;
     }
 }
 
@@ -62,6 +67,19 @@ async fn count_on_all_nodes(ring: &mut StatefulRing) {
     // The nodes save the ring's metadata a moment after it changes.
     ring.billing.wait_for_line("status", "consistency quorum").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
+/// Counts to 7 on `w1`, drains it, and returns a copy of its data directory.
+async fn count_alone_and_copy_files(ring: &mut StatefulRing) -> PathBuf {
+    let data_dir = ring.folder_of("w1").join("data");
+    let copy = data_dir.with_extension("copy");
+
+    spawn(ring, "w1").wait_ready(LIMIT).await;
+    ring.add("w1", "a", 7).await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+    assert!(Command::new("cp").arg("-Rp").args([&data_dir, &copy]).status().unwrap().success());
+
+    copy
 }
 
 /// The earlier ring has counted to 600.
@@ -97,12 +115,7 @@ async fn with_two_used_rings() -> StatefulRing {
 async fn with_outdated_founder(earlier_losses: usize, stop: Stop) -> StatefulRing {
     let mut ring = StatefulRing::new().await;
     let data_dir = ring.folder_of("w1").join("data");
-    let copy = data_dir.with_extension("copy");
-
-    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
-    ring.add("w1", "a", 7).await;
-    ring.cluster.take("w1").drain(LIMIT).await;
-    assert!(Command::new("cp").arg("-Rp").args([&data_dir, &copy]).status().unwrap().success());
+    let copy = count_alone_and_copy_files(&mut ring).await;
 
     for _ in 0..earlier_losses {
         lose_bucket(&ring).await;
@@ -123,15 +136,18 @@ async fn with_outdated_founder(earlier_losses: usize, stop: Stop) -> StatefulRin
 
 /// Like `with_outdated_founder`, but NATS has been restored to the same moment as `w1`.
 async fn with_rolled_back_machine() -> StatefulRing {
+    let mut ring = with_only_rolled_back_machine().await;
+
+    assert_stops_for_returning_nodes(&mut ring).await;
+    ring
+}
+
+/// The other nodes have not returned yet.
+async fn with_only_rolled_back_machine() -> StatefulRing {
     let mut ring = StatefulRing::new().await;
     let data_dir = ring.folder_of("w1").join("data");
-    let copy = data_dir.with_extension("copy");
+    let copy = count_alone_and_copy_files(&mut ring).await;
 
-    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
-    ring.add("w1", "a", 7).await;
-    ring.cluster.take("w1").drain(LIMIT).await;
-
-    assert!(Command::new("cp").arg("-Rp").args([&data_dir, &copy]).status().unwrap().success());
     ring.cluster.server.stop();
     let server_files = ring.cluster.server.copy_files();
     ring.cluster.server.start_again();
@@ -149,7 +165,6 @@ async fn with_rolled_back_machine() -> StatefulRing {
     spawn(&mut ring, "w1").wait_ready(LIMIT).await;
     assert_eq!(ring.add("w1", "a", 1).await, 8);
 
-    assert_stops_for_returning_nodes(&mut ring).await;
     ring
 }
 
@@ -303,6 +318,52 @@ async fn a_ring_on_a_rolled_back_machine_stops_and_continues_once_the_operator_g
     ring.settled().await;
 
     wait_for_count(&ring, 8).await;
+}
+
+#[tokio::test]
+async fn the_calls_of_a_rolled_back_machine_are_not_dropped_while_it_is_stopped() {
+    for stop in [Stop::Kill, Stop::Drain] {
+        let mut ring = with_only_rolled_back_machine().await;
+        stop_node(&mut ring, "w1", stop).await;
+
+        spawn(&mut ring, "w2").wait_log("the ring serves nothing until you choose", LIMIT).await;
+        ring.billing.run("forget w2", 0).await;
+
+        // Its files are given up too, although it starts before the node that was kept.
+        spawn(&mut ring, "w3").wait_log("lease acquired", LIMIT).await;
+        spawn(&mut ring, "w1");
+
+        wait_for_count(&ring, 8).await;
+    }
+}
+
+#[tokio::test]
+async fn nodes_that_were_cut_off_stop_a_ring_that_has_resumed_from_outdated_files() {
+    let mut ring = StatefulRing::new().await;
+    let data_dir = ring.folder_of("w1").join("data");
+    let copy = count_alone_and_copy_files(&mut ring).await;
+
+    count_on_all_nodes(&mut ring).await;
+    ring.node("w2").sigstop();
+    ring.node("w3").sigstop();
+    ring.cluster.take("w1").kill9();
+
+    lose_bucket(&ring).await;
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::rename(&copy, &data_dir).unwrap();
+
+    spawn(&mut ring, "w1").wait_ready(LIMIT).await;
+    assert_eq!(ring.add("w1", "a", 1).await, 8);
+
+    for name in ["w2", "w3"] {
+        let node = ring.cluster.take(name);
+        node.sigcont();
+        node.wait_log("the ring serves nothing until you choose", LIMIT).await;
+    }
+
+    assert_stops_for_returning_nodes(&mut ring).await;
+    return_to_earlier_ring(&mut ring).await;
+    wait_for_count(&ring, 607).await;
 }
 
 #[tokio::test]

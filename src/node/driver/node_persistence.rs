@@ -286,6 +286,7 @@ impl NodePersistence {
             self.follow_orphans(dir, agreed.shape.nonce, &poller),
             self.follow_free_space(dir, &agreed.shape, &poller),
             self.follow_boot_clocks(dir, &poller),
+            self.follow_server_time(dir, &poller),
         );
 
         outcome
@@ -318,6 +319,20 @@ impl NodePersistence {
             read_at.extend(responders.into_iter().flatten().map(|peer| (peer, now)));
 
             poller.sleep(CLOCK_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The ring file is dated by the server's clock, from which this machine's drifts.
+    async fn follow_server_time(&self, dir: &DataDir, poller: &MachinePoller) {
+        if dir.boot_clocks.wall_clocks().is_none() {
+            return;
+        }
+
+        while poller.sleep(CLOCK_REFRESH_INTERVAL).await.is_some() {
+            let reading = poller.ended.run_until_cancelled(self.parts.store.server_time()).await;
+            if let Some(time) = reading.flatten() {
+                dir.boot_clocks.learn_server_time(Some(time));
+            }
         }
     }
 

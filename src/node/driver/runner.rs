@@ -21,7 +21,7 @@ use crate::node::ingress::LocalQueries;
 use crate::node::membership::failed_disk;
 use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta, rivalry};
 use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas, RingFile};
-use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
+use crate::ring::{Identity, IncarnationOutcome, Machine, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::{NetworkStatus, Router};
 use crate::service::Gate;
 use crate::types::{Backoff, Incarnation, NodeId, Time};
@@ -161,13 +161,13 @@ impl NodeRunner {
             let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
 
-            if self.has_outdated_files() {
+            if self.machine_has(Machine::has_outdated_files) {
                 tracing::warn!("replicas on disk ignored: other nodes saw this node run after they were saved");
                 self.persistence.reject_loaded_files().await;
                 RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
             }
 
-            if self.is_overtaken()
+            if self.machine_has(Machine::is_overtaken)
                 && let Err(error) = self.contest(&agreed.shape, &carried).await
             {
                 break Err(error.into());
@@ -220,6 +220,11 @@ impl NodeRunner {
         let is_saved = match &left {
             Ok(()) if self.leave.is_permanent() => {
                 self.persistence.remove_files().await;
+                true
+            }
+            // The log has every write. Saving would date the files to a generation that may lack their state.
+            Ok(()) if self.machine_has(Machine::is_returning) && self.persistence.wal().is_some() => {
+                self.persistence.close().await;
                 true
             }
             Ok(()) | Err(NodeError::DrainIncomplete) => {
@@ -322,18 +327,18 @@ impl NodeRunner {
             return Some("a different ring with the same name has replaced this one");
         }
 
+        if next.has_abandoned_files {
+            return Some("an operator has given up this node's state");
+        }
+
         let is_me = |id: &NodeId| id.node == self.parts.node && Some(id.incarnation.id) == carried.incarnation_id;
         next.voided.iter().any(is_me).then_some("this node started on outdated ring metadata")
     }
 
-    fn has_outdated_files(&self) -> bool {
+    /// Whether `condition` holds for the machine of the latest incarnation.
+    fn machine_has(&self, condition: impl Fn(&Machine) -> bool) -> bool {
         let machine = self.view.borrow().machine.clone();
-        machine.is_some_and(|machine| machine.lock().has_outdated_files())
-    }
-
-    fn is_overtaken(&self) -> bool {
-        let machine = self.view.borrow().machine.clone();
-        machine.is_some_and(|machine| machine.lock().is_overtaken())
+        machine.is_some_and(|machine| condition(&machine.lock()))
     }
 
     fn is_leaving(&self) -> bool {
@@ -368,7 +373,7 @@ impl NodeRunner {
             shape: shape.clone(),
             config: carried.backup.config.clone(),
             members: carried.previous_membership.as_ref().map_or(0, |membership| membership.members.len()),
-            saved: None,
+            saved: carried.backup.clone(),
             last_renewal: Some(carried.last_renewal),
             longest_lease: self.view.borrow().longest_lease(),
         }

@@ -129,8 +129,8 @@ pub(in crate::node) struct KnownRing {
     pub(in crate::node) config: Option<RingConfig>,
     /// Number of members that the ring had. Zero if this record came from a previous process's files.
     pub(in crate::node) members: usize,
-    /// The metadata in a previous process's files, if this record came from those.
-    pub(in crate::node) saved: Option<MetadataBackup>,
+    /// The ring's metadata as this node last saw it.
+    pub(in crate::node) saved: MetadataBackup,
     /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
     pub(in crate::node) last_renewal: Option<Time>,
     /// The longest lease among the ring's nodes.
@@ -151,7 +151,7 @@ pub(in crate::node) async fn agree_at_startup(
         shape: check_settings(parts, &ring_file.meta)?,
         config,
         members: 0,
-        saved: Some(ring_file.backup.clone()),
+        saved: ring_file.backup.clone(),
         last_renewal: None,
         longest_lease: ring_file.backup.longest_lease(),
     };
@@ -380,7 +380,7 @@ async fn should_restore_from_files(parts: &NodeParts, known: &KnownRing, meta: &
 /// Whether a node of the saved ring has a lease in the store.
 async fn has_lease_of_saved_node(parts: &NodeParts, known: &KnownRing) -> Result<bool, MetaError> {
     let leases = read_records(&*parts.store, WatchScope::AllLeases).await?;
-    let is_saved = |node| known.saved.as_ref().is_some_and(|saved| saved.expects(node));
+    let is_saved = |node| known.saved.expects(node);
 
     Ok(leases.iter().any(|update| matches!(&update.key, Key::Lease(node) if is_saved(node))))
 }
@@ -426,7 +426,7 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
 
     let has_state = parts.service.builtin_hooks().exclusive_kind.is_some();
     let resumed_alone_at = match from_files {
-        Some(KnownRing { saved: Some(saved), .. }) if has_state => saved.plan_if_alone(&parts.node),
+        Some(known) if has_state => known.saved.plan_if_alone(&parts.node),
         _ => None,
     };
 

@@ -53,12 +53,13 @@ pub(in crate::node) async fn contest(
 /// Whether the ring in the store has resumed, or is about to, from files that are older than this node's.
 pub(super) async fn has_later_files(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
     let is_same_ring = meta.exclusive_kind.is_some() && meta.nonce == known.shape.nonce;
-    let saved = known.saved.as_ref().filter(|saved| is_same_ring && saved.is_from_before(meta, known.shape.generation));
-    let Some(saved) = saved else { return Ok(false) };
+    if !is_same_ring || !known.saved.is_from_before(meta, known.shape.generation) {
+        return Ok(false);
+    }
 
     let records = read_records(&*parts.store, WatchScope::Ring).await?;
 
-    Ok(final_origin(meta, records).is_some_and(|origin| saved.has_run_after(origin, &parts.node)))
+    Ok(final_origin(meta, records).is_some_and(|origin| known.saved.has_run_after(origin, &parts.node)))
 }
 
 /// The last plan before the generation of `meta`. `None` while a node that joins can still restore a later one, because

@@ -482,6 +482,11 @@ impl Machine {
         self.state.restoring.has_outdated_files
     }
 
+    /// Whether this stateful node has not joined the generation, and knows only an earlier one.
+    pub(crate) fn is_returning(&self) -> bool {
+        succession::is_returning(&self.state)
+    }
+
     /// Whether this incarnation ended because other nodes serve older state than this node's.
     pub(crate) fn is_overtaken(&self) -> bool {
         self.state.restoring.is_overtaken

@@ -22,20 +22,23 @@ pub(super) fn rival(state: &MachineState) -> Option<&Rival> {
     current(state)?.rival.as_ref()
 }
 
-/// Whether this node has yet to join, and knows a later plan than the one from which the ring has resumed.
-fn has_later_state(state: &MachineState) -> bool {
-    let is_joining = state.lease.is_none() && state.ring_seen;
-    if !is_joining || !state.identity.facts.recovers_disks || !holds(Guard::UsedRingStops) {
+/// Whether this stateful node has yet to join, and all that it knows is from an earlier generation.
+pub(super) fn is_returning(state: &MachineState) -> bool {
+    let is_from_before = state.restoring.backup.has_plan_before(state.identity.generation);
+
+    state.lease.is_none() && state.identity.facts.recovers_disks && is_from_before
+}
+
+/// Whether this returning node knows a later plan than the one from which the ring has resumed.
+pub(super) fn has_later_state(state: &MachineState) -> bool {
+    if !is_returning(state) || !state.ring_seen || !holds(Guard::UsedRingStops) {
         return false;
     }
 
-    let backup = &state.restoring.backup;
     let is_abandoned = current(state).is_some_and(|succession| !succession.abandoned.is_empty());
-    if is_abandoned || !backup.has_plan_before(state.identity.generation) {
-        return false;
-    }
+    let is_later = |origin| state.restoring.backup.has_run_after(origin, &state.identity.node);
 
-    restore::resumed_from(state).is_some_and(|origin| backup.has_run_after(origin, &state.identity.node))
+    !is_abandoned && restore::resumed_from(state).is_some_and(is_later)
 }
 
 /// Whether other nodes have claimed a partition from older state. The claim may still wait for this node.
@@ -43,10 +46,21 @@ pub(super) fn may_be_overtaken(state: &MachineState) -> bool {
     has_later_state(state) && state.view.claims.values().any(|seen| seen.record.generation == state.identity.generation)
 }
 
-/// Whether other nodes have served a partition from older state.
+/// Whether other nodes have served a partition from older state, or will do so whether or not this node joins.
 pub(super) fn is_overtaken(state: &MachineState) -> bool {
-    has_later_state(state)
-        && state.view.claims.values().any(|seen| seen.record.has_served_in(state.identity.generation))
+    if !has_later_state(state) {
+        return false;
+    }
+
+    let generation = state.identity.generation;
+    let is_overdue = state.now >= restore::deadline(state);
+    let omits_me = |partition| state.view.listed(partition).all(|id| id.node != state.identity.node);
+
+    state.view.claims.iter().any(|(partition, seen)| {
+        let is_recovering_without_me = is_overdue && seen.record.generation == generation && omits_me(*partition);
+
+        seen.record.has_served_in(generation) || is_recovering_without_me
+    })
 }
 
 pub(super) fn config_changed(state: &mut MachineState) {

@@ -154,7 +154,8 @@ pub(crate) fn is_finished(state: &MachineState) -> bool {
     state.now >= deadline(state) || (is_done() && !succession::may_be_overtaken(state))
 }
 
-fn deadline(state: &MachineState) -> Time {
+/// The end of the time for which restoring delays the lease.
+pub(crate) fn deadline(state: &MachineState) -> Time {
     state.started_at + fencing::longest_lease(state) * (1 + MAX_DELAY_LEASES)
 }
 

@@ -9,6 +9,7 @@ pub(super) mod shutdown;
 
 use super::generation::{fencing, restore};
 use super::state::{MachineState, Stage, Wakes};
+use super::succession;
 use crate::types::Time;
 use crate::types::guard::{self, Guard};
 
@@ -47,8 +48,10 @@ fn may_seek_lease(state: &MachineState) -> bool {
     }
 
     // With its lease, a node that has files counts as back. That can end the wait for a claim that it has yet to
-    // replace.
-    state.restoring.saved_by.is_none() || restore::is_finished(state)
+    // replace. A node with later state could no longer contest the ring.
+    let has_to_restore = state.restoring.saved_by.is_some() || succession::has_later_state(state);
+
+    !has_to_restore || restore::is_finished(state)
 }
 
 /// When the gates of the previous generation have closed.

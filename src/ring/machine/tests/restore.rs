@@ -140,7 +140,6 @@ fn late_node(origin: u64) -> Harness {
     let mut harness = Harness::after_reset_with_replicas(None);
     harness.machine.state.identity.facts.recovers_disks = true;
     harness.remember(backup_of(seen));
-    harness.machine.state.restoring.saved_by = Some(own(1, 1).incarnation);
 
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
@@ -173,9 +172,20 @@ fn a_node_with_later_files_notices_a_ring_that_begins_to_serve_while_it_starts()
 #[test]
 fn a_node_with_later_files_joins_a_recovery_that_does_not_finish_without_it() {
     let mut harness = late_node(4);
+    let (key, Record::Own(mut waiting)) = resumed_claim(ClaimState::Recovering) else { unreachable!() };
+    waiting.eligible.push(own(1, 1));
+    harness.see((key, Record::Own(waiting)));
     harness.wake_at(LEASE_MS * 4);
 
     assert!(seeks_lease(&harness) && !harness.machine.is_overtaken());
+}
+
+#[test]
+fn a_node_with_later_files_does_not_join_a_slow_recovery_that_would_ignore_them() {
+    let mut harness = late_node(4);
+    harness.wake_at(LEASE_MS * 4);
+
+    assert!(!seeks_lease(&harness) && harness.machine.is_overtaken());
 }
 
 #[test]

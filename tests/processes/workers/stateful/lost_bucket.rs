@@ -82,6 +82,15 @@ async fn count_alone_and_copy_files(ring: &mut StatefulRing) -> PathBuf {
     copy
 }
 
+/// `w1` resumes the ring after each loss, and is stopped again.
+async fn lose_bucket_alone(ring: &mut StatefulRing, losses: usize) {
+    for _ in 0..losses {
+        lose_bucket(ring).await;
+        spawn(ring, "w1").wait_ready(LIMIT).await;
+        ring.cluster.take("w1").drain(LIMIT).await;
+    }
+}
+
 /// The earlier ring has counted to 600.
 async fn with_empty_founder(founder: &str) -> StatefulRing {
     let mut ring = StatefulRing::new().await;
@@ -117,12 +126,7 @@ async fn with_outdated_founder(earlier_losses: usize, stop: Stop) -> StatefulRin
     let data_dir = ring.folder_of("w1").join("data");
     let copy = count_alone_and_copy_files(&mut ring).await;
 
-    for _ in 0..earlier_losses {
-        lose_bucket(&ring).await;
-        spawn(&mut ring, "w1").wait_ready(LIMIT).await;
-        ring.cluster.take("w1").drain(LIMIT).await;
-    }
-
+    lose_bucket_alone(&mut ring, earlier_losses).await;
     count_on_all_nodes(&mut ring).await;
     lose_bucket_and_first_disk(&mut ring, stop).await;
     std::fs::rename(&copy, &data_dir).unwrap();
@@ -339,10 +343,17 @@ async fn the_calls_of_a_rolled_back_machine_are_not_dropped_while_it_is_stopped(
 
 #[tokio::test]
 async fn nodes_that_were_cut_off_stop_a_ring_that_has_resumed_from_outdated_files() {
+    for earlier_losses in [0, 1, 2] {
+        assert_stops_for_cut_off_nodes(earlier_losses).await;
+    }
+}
+
+async fn assert_stops_for_cut_off_nodes(earlier_losses: usize) {
     let mut ring = StatefulRing::new().await;
     let data_dir = ring.folder_of("w1").join("data");
     let copy = count_alone_and_copy_files(&mut ring).await;
 
+    lose_bucket_alone(&mut ring, earlier_losses).await;
     count_on_all_nodes(&mut ring).await;
     ring.node("w2").sigstop();
     ring.node("w3").sigstop();
@@ -364,6 +375,29 @@ async fn nodes_that_were_cut_off_stop_a_ring_that_has_resumed_from_outdated_file
     assert_stops_for_returning_nodes(&mut ring).await;
     return_to_earlier_ring(&mut ring).await;
     wait_for_count(&ring, 607).await;
+}
+
+#[tokio::test]
+async fn a_node_that_is_stopped_before_it_has_joined_keeps_its_ring_file() {
+    let mut ring = StatefulRing::new().await;
+    count_on_all_nodes(&mut ring).await;
+    stop_all(&mut ring, Stop::Kill).await;
+    lose_bucket(&ring).await;
+
+    let path = ring.folder_of("w1").join("data/billing.w1.ring");
+    let before = std::fs::read(&path).unwrap();
+
+    // It now waits for a lease, until no node of the earlier generation can act any more.
+    spawn(&mut ring, "w1").wait_log("http listening", LIMIT).await;
+    let node = ring.cluster.take("w1");
+    node.drain(LIMIT).await;
+    assert!(node.log().contains("lease acquired") || std::fs::read(&path).unwrap() == before);
+
+    for name in NODES {
+        spawn(&mut ring, name);
+    }
+
+    wait_for_count(&ring, 600).await;
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ Examples:
   nats-ring --config ring.toml --zone a --weight 2
   nats-ring --context prod --node node-1   # use the servers and credentials of a nats CLI context
   nats-ring --data-dir /var/lib/nats-ring --snapshot-interval 1m
-  NATS_RING_NATS=nats://a:4222,nats://b:4222 nats-ring --node node-1 --http 0.0.0.0:8080
+  NATS_RING_HTTP_TOKEN=change-me nats-ring --nats nats://a:4222,nats://b:4222 --http 0.0.0.0:8080
   nats-ring status                         # check the ring
   nats-ring get --help                     # every command has its own help
 

@@ -32,8 +32,6 @@ pub struct SettingSources {
     pub variables: BTreeMap<String, String>,
     /// A TOML, YAML or JSON file. The extension selects the format.
     pub file: Option<PathBuf>,
-    /// Replaces the defaults of the table.
-    pub defaults: BTreeMap<String, String>,
 }
 
 impl SettingSources {
@@ -50,7 +48,6 @@ impl SettingSources {
         let (from_file, stores) = self.file.as_deref().map(file::read).transpose()?.unwrap_or_default();
 
         let merged = config::Config::builder()
-            .add_source(SettingLayer { origin: "default", values: self.defaults })
             .add_source(SettingLayer { origin: "file", values: from_file })
             .add_source(SettingLayer { origin: "variable", values: self.variables })
             .add_source(SettingLayer { origin: "flag", values: self.flags })

@@ -81,6 +81,8 @@ pub struct Config {
     pub(crate) http_login: HttpLogin,
     /// The file of named tokens that HTTP clients may present instead.
     pub(crate) http_tokens: Option<PathBuf>,
+    /// Whether other machines and web pages may reach the node without a login, and a sidecar's worker.
+    pub(crate) is_unprotected: bool,
     /// Certificate and key files, if HTTP uses TLS.
     pub(crate) http_tls: Option<(PathBuf, PathBuf)>,
     /// The items of `cors-origin`. The HTTP layer validates them.
@@ -144,6 +146,7 @@ impl Config {
             snapshot_interval: settings.optional("snapshot-interval", parse::snapshot_interval)?,
             http_login: HttpLogin::new(settings)?,
             http_tokens: settings.text("http-tokens")?.map(|file| parse::key_file("http-tokens", &file)).transpose()?,
+            is_unprotected: settings.value("unprotected", parse::boolean)?,
             http_tls: http_tls(settings)?,
             near_cache: near_cache(settings)?,
             stores: settings.store_configs()?,
@@ -163,6 +166,11 @@ impl Config {
         }
 
         Ok(config)
+    }
+
+    /// Whether HTTP clients need credentials.
+    pub(crate) fn has_login(&self) -> bool {
+        !matches!(self.http_login, HttpLogin::None) || self.http_tokens.is_some()
     }
 }
 

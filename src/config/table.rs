@@ -59,6 +59,10 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("http-password", Http, AnyNode)
         .help("PASSWORD", "Password for --http-user. Prefer the variable: other users of the machine can see flags")
         .secret("http-password-file"),
+    Setting::new("unprotected", Http, AnyNode)
+        .help("BOOL", "Without a login, accept any address and Host; let a sidecar's worker listen beyond loopback")
+        .kind(Boolean)
+        .default("false"),
     Setting::new("http-cert", Http, AnyNode)
         .help("FILE", "Serve HTTPS with this certificate (PEM); requires --http-key")
         .described_default("plain HTTP"),
@@ -72,13 +76,9 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .kind(List)
         .described_default("none"),
     Setting::new("allowed-host", Http, AnyNode)
-        .help(
-            "NAMES",
-            "Accept only these names, and any IP address, in the Host header, against DNS rebinding; \
-             comma-separated",
-        )
+        .help("NAMES", "Accept these names in the Host header, besides localhost and IP addresses; comma-separated")
         .kind(List)
-        .described_default("any name"),
+        .described_default("any name with a login, otherwise none"),
     Setting::new("ui", Http, AnyNode).help("BOOL", "Serve the web UI at /ui").kind(Boolean).default("true"),
     Setting::new("drain-delay", Http, AnyNode)
         .help(

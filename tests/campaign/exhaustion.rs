@@ -53,9 +53,11 @@ pub async fn stalled_clients(address: SocketAddr) -> Vec<TcpStream> {
     // An earlier fault may still make this fail. The readers then get a short response.
     let large_entry = json!({ "key": LARGE_KEY, "value": value, "ttl": 10 });
     let _ = Http::with_limit(CONNECT_LIMIT).post(&format!("http://{address}/set"), &large_entry).await;
-    let upload =
-        format!("PUT /v1/keys/upload HTTP/1.1\r\nHost: node\r\nContent-Length: {}\r\n\r\n{value}", VALUE_BYTES * 2);
-    let download = format!("GET /v1/keys/{LARGE_KEY} HTTP/1.1\r\nHost: node\r\n\r\n").repeat(UNREAD_RESPONSES);
+    let upload = format!(
+        "PUT /v1/keys/upload HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{value}",
+        VALUE_BYTES * 2
+    );
+    let download = format!("GET /v1/keys/{LARGE_KEY} HTTP/1.1\r\nHost: localhost\r\n\r\n").repeat(UNREAD_RESPONSES);
     let mut connections = connect_all(address, STALLED_CLIENTS, upload.as_bytes()).await;
 
     connections.extend(connect_all(address, STALLED_CLIENTS, download.as_bytes()).await);

@@ -105,6 +105,46 @@ async fn an_allowed_page_gets_preflights_without_a_token_and_can_read_every_resp
     }
 }
 
+#[tokio::test]
+async fn a_foreign_host_name_needs_a_login_or_a_flag() {
+    let server = NatsServer::start();
+
+    for (name, flags, status) in [
+        ("plain", &[][..], 403),
+        ("listed", &["--allowed-host", "other.example"], 201),
+        ("login", &["--http-token", "secret"], 201),
+        ("open", &["--unprotected"], 201),
+    ] {
+        let node =
+            NodeProcess::spawn(name, &server.url(), &[&["--platform", name, "--partitions", "4"], flags].concat());
+        node.wait_ready(LIMIT).await;
+
+        let foreign = send(&node, "PUT /v1/keys/a", &[TOKEN, ("host", "other.example")]).await;
+        assert_eq!(foreign.status, status, "{name}");
+
+        let local = send(&node, "PUT /v1/keys/b", &[TOKEN, ("host", "app.localhost")]).await;
+        assert_eq!(local.status, 201, "{name}");
+    }
+}
+
+#[test]
+fn an_outside_address_needs_a_login_or_a_flag() {
+    let home = Home::new();
+    let worker = ["sidecar", "--platform", "shop", "--worker", "http://127.0.0.1:1"];
+
+    for address in ["0.0.0.0:0", "[::]:0"] {
+        for command in [&["serve"][..], &worker, &["config"]] {
+            let run = home.run(&[command, &["--http", address]].concat(), &[]);
+            assert!(run.code == Some(2) && run.err.contains("--unprotected"), "{run:?}");
+        }
+
+        for variable in [("NATS_RING_UNPROTECTED", "true"), ("NATS_RING_HTTP_TOKEN", "secret")] {
+            let run = home.run(&["config", "--http", address], &[variable]);
+            assert_eq!(run.code, Some(0), "{run:?}");
+        }
+    }
+}
+
 #[test]
 fn origins_and_hosts_come_from_flags_variables_and_files() {
     let home = Home::new();
@@ -116,7 +156,7 @@ fn origins_and_hosts_come_from_flags_variables_and_files() {
         ["cors-origin", "allowed-host"].map(|name| settings[name]["value"].clone())
     };
 
-    assert_eq!(values(&["--default-allowed-host", "localhost"], &[]), ["http://a,http://b", "a"]);
+    assert_eq!(values(&[], &[]), ["http://a,http://b", "a"]);
     let flags = ["--cors-origin", "http://c", "--cors-origin", "http://d"];
     assert_eq!(values(&flags, &[("NATS_RING_ALLOWED_HOST", "b,c")]), ["http://c,http://d", "b,c"]);
 

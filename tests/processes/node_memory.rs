@@ -102,7 +102,7 @@ fn write_on(address: SocketAddr, from: u64, stop: &AtomicBool, written: &AtomicU
             let length = LENGTHS[(number % LENGTHS.len() as u64) as usize];
             write!(
                 requests,
-                "PUT /v1/keys/{number} HTTP/1.1\r\nhost: x\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n\r\n"
+                "PUT /v1/keys/{number} HTTP/1.1\r\nhost: [::1]\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n\r\n"
             )?;
 
             requests.resize(requests.len() + length, b'v');

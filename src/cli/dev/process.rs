@@ -117,9 +117,6 @@ fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path)
     let mut command = Command::new(&launch.program);
     command.arg(if launch.worker_command.is_some() { "sidecar" } else { "serve" });
     command.args(["--node", node, "--zone", zone, "--http", &format!(":{port}")]);
-
-    // A development ring has no token, so a web page must not reach it by DNS rebinding.
-    command.args(["--default-allowed-host", "localhost"]);
     command.args(["--nats", &launch.nats, "--platform", &launch.ring]).args(&launch.flags);
 
     if let Some(worker_command) = &launch.worker_command {

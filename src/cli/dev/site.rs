@@ -59,7 +59,7 @@ impl DevSite {
         });
 
         let routes = Router::new().fallback(move |request: Request| Arc::clone(&handler).handle(request));
-        let routes = BrowserPolicy::default().allow_host("localhost").map_err(start_error)?.protect(routes);
+        let routes = BrowserPolicy::default().protect(routes);
         let server = spawn_boxed(http::serve(listener, routes, ConnectionLimits::default(), std::future::pending()));
 
         Ok(Self { url: format!("http://localhost:{port}"), nodes, _server: AbortOnDropHandle::new(server) })

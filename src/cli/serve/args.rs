@@ -15,15 +15,11 @@ use crate::http::{BrowserPolicy, BrowserPolicyError};
 pub(in crate::cli) struct ServeArgs {
     #[command(flatten)]
     settings: SettingArgs,
-    /// For `dev`: the value of --allowed-host if no flag, variable or settings file gives one
-    #[arg(long, hide = true, value_name = "NAMES")]
-    default_allowed_host: Option<String>,
 }
 
 impl ServeArgs {
     pub(in crate::cli) fn resolve(self) -> Result<ResolvedSettings, ConfigError> {
-        let SettingArgs(mut sources) = self.settings;
-        sources.defaults.extend(self.default_allowed_host.map(|names| ("allowed-host".to_owned(), names)));
+        let SettingArgs(sources) = self.settings;
 
         sources.resolve()
     }
@@ -62,10 +58,22 @@ pub(in crate::cli) fn node_config(settings: &ResolvedSettings, container: Contai
         config.memory_bytes = parse::checked("memory", &memory, parse::memory)?;
     }
 
+    check_exposure(&config)?;
     browser_policy(&config)?;
     TokenFile::open(&config)?;
 
     Ok(config)
+}
+
+fn check_exposure(config: &Config) -> Result<(), ConfigError> {
+    if config.http.ip().to_canonical().is_loopback() || config.has_login() || config.is_unprotected {
+        return Ok(());
+    }
+
+    let remedy = "without a login, anyone who can reach this address could read, change and delete all data; set \
+                  --http-tokens, --http-token, or --http-user and --http-password, or allow that with --unprotected";
+
+    Err(ConfigError::invalid("http", config.http.to_string(), remedy))
 }
 
 /// The policy that `--cors-origin` and `--allowed-host` describe.
@@ -81,7 +89,10 @@ pub(super) fn browser_policy(config: &Config) -> Result<BrowserPolicy, ConfigErr
         policy = policy.allow_origin(origin).map_err(|error| invalid("cors-origin", origin, error))?;
     }
 
-    for name in &config.allowed_hosts {
+    // A page that reaches the node by DNS rebinding has no login.
+    let accepts_any_name = config.allowed_hosts.is_empty() && (config.has_login() || config.is_unprotected);
+
+    for name in config.allowed_hosts.iter().map(String::as_str).chain(accepts_any_name.then_some("*")) {
         policy = policy.allow_host(name).map_err(|error| invalid("allowed-host", name, error))?;
     }
 

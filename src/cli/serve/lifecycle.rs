@@ -138,28 +138,20 @@ pub(super) async fn serve<R: NodeRole>(
     result.and(node.finish().await)
 }
 
-/// Warns if HTTP on this address is unreachable, unauthenticated or unencrypted.
+/// Warns if HTTP on this address is unreachable or unencrypted.
 fn warn_about_exposure(address: SocketAddr, config: &Config) {
     if address.ip().is_loopback() {
         if is_container() {
             // A container's loopback interface is not reachable from outside.
             let port = address.port();
-            tracing::warn!(%address, "HTTP is unreachable from outside this container: use --http 0.0.0.0:{port}");
+            tracing::warn!(%address, "HTTP is unreachable from outside this container: use --http 0.0.0.0:{port} and a login");
         }
 
         return;
     }
 
-    match (&config.http_login, &config.http_tls) {
-        (HttpLogin::None, _) if config.http_tokens.is_none() => tracing::warn!(
-            %address,
-            "HTTP has no authentication, so anyone who can reach it can read, change and delete all entries: set \
-             --http-tokens, --http-token, or --http-user and --http-password"
-        ),
-        (_, None) => {
-            tracing::warn!(%address, "HTTP credentials and data are unencrypted: set --http-cert and --http-key")
-        }
-        _ => {}
+    if config.has_login() && config.http_tls.is_none() {
+        tracing::warn!(%address, "HTTP credentials and data are unencrypted: set --http-cert and --http-key");
     }
 }
 

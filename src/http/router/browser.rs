@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 
@@ -22,8 +22,8 @@ const PREFLIGHT_MAX_AGE_SECONDS: HeaderValue = HeaderValue::from_static("600");
 
 /// Which web pages may use the HTTP API, and under which host names.
 ///
-/// By default, pages of other origins can neither change entries nor read responses, and any host name is accepted.
-/// Requests without the headers that browsers add pass the check of the origin.
+/// By default, pages of other origins can neither change entries nor read responses, and `Host` must be an IP address,
+/// `localhost` or a name below it. Requests without the headers that browsers add pass the check of the origin.
 ///
 /// ```
 /// use nats_ring::http::BrowserPolicy;
@@ -37,7 +37,7 @@ const PREFLIGHT_MAX_AGE_SECONDS: HeaderValue = HeaderValue::from_static("600");
 pub struct BrowserPolicy {
     /// As browsers send them: in lower case, and without a default port.
     origins: Vec<String>,
-    /// Empty if `Host` is not checked.
+    /// The accepted names, besides the local ones.
     hosts: Vec<String>,
     reads_change_state: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
@@ -86,8 +86,8 @@ impl BrowserPolicy {
         Ok(self)
     }
 
-    /// Turns on the check of `Host`, and accepts this name on any port. `*` accepts every name. IP addresses are always
-    /// accepted, because DNS rebinding needs a name.
+    /// Also accepts this name in `Host`, on any port. `*` accepts every name, which is safe behind a login. IP addresses
+    /// are always accepted, because DNS rebinding needs a name.
     ///
     /// # Errors
     /// [`BrowserPolicyError::Host`] unless `name` is a host name, an IP address or `*`.
@@ -194,29 +194,49 @@ impl BrowserPolicy {
     }
 
     fn host_rejection<B>(&self, request: &Request<B>) -> Option<Response> {
-        if self.hosts.is_empty() {
+        if self.hosts.iter().any(|host| host == ANY) {
             return None;
         }
 
+        let invalid = || ApiError::bad_request("send exactly one valid Host header").into_response();
         let mut lines = request.headers().get_all(header::HOST).iter();
-        let authority = match (lines.next(), lines.next()) {
-            (None, _) if request.version() == Version::HTTP_10 => return None,
-            (Some(host), None) => Authority::try_from(host.as_bytes()).ok(),
-            // HTTP/2 has the host in the URI.
-            (None, _) if request.version() != Version::HTTP_11 => request.uri().authority().cloned(),
-            _ => None,
+        let line = lines.next();
+
+        if lines.next().is_some() {
+            return Some(invalid());
+        }
+
+        // HTTP/2 has the host in the URI, and an absolute target overrides the header (RFC 9112, 3.2.2). A request
+        // with neither is not from a browser.
+        let authority = match request.uri().host() {
+            Some(host) => host,
+            None => line?.to_str().unwrap_or_default(),
         };
 
-        let Some(authority) = authority else {
-            return Some(ApiError::bad_request("send exactly one valid Host header").into_response());
-        };
+        if self.accepts(name_of(authority)) {
+            return None;
+        }
 
-        // An absolute target overrides the header (RFC 9112, 3.2.2).
-        let name = request.uri().host().unwrap_or(authority.host()).trim_end_matches('.');
-        let is_allowed =
-            is_address(name) || self.hosts.iter().any(|host| host == ANY || host.eq_ignore_ascii_case(name));
-        (!is_allowed).then(|| forbidden("this node does not accept the name in Host; see --allowed-host"))
+        Some(match authority.parse::<Authority>() {
+            Ok(_) => forbidden("this node does not accept the name in Host; see --allowed-host"),
+            Err(_) => invalid(),
+        })
     }
+
+    fn accepts(&self, name: &str) -> bool {
+        // Browsers resolve these names to loopback without asking DNS.
+        let is_local = name.rsplit('.').next().is_some_and(|domain| domain.eq_ignore_ascii_case("localhost"));
+
+        is_local || is_address(name) || self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name))
+    }
+}
+
+/// Removes the port and a final dot. Parsing an `Authority` would allocate for every request.
+fn name_of(authority: &str) -> &str {
+    let with_port = authority.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    let name = with_port.map_or(authority, |(name, _)| name);
+
+    name.trim_end_matches('.')
 }
 
 async fn enforce(State(policy): State<Arc<BrowserPolicy>>, mut request: Request, next: Next) -> Response {
@@ -340,6 +360,7 @@ mod tests {
     #[test]
     fn only_writes_from_foreign_pages_are_rejected() {
         let policy = BrowserPolicy::default().allow_origin("HTTPS://Shop.example:443/").unwrap();
+        let policy = policy.allow_host("cache.example").unwrap();
         for (headers, expected) in [
             (&[HOST][..], 200),
             (&[HOST, ("origin", "http://cache.example:8081")], 200),
@@ -378,14 +399,21 @@ mod tests {
             (&["[::1]:8081"], 200),
             (&["cache.example.other.example"], 403),
             (&["127.0.0.1.other.example"], 403),
-            (&[], 400),
+            (&["localhost:8081"], 200),
+            (&["app.LOCALHOST"], 200),
+            (&["localhost.other.example"], 403),
+            (&["notlocalhost"], 403),
+            (&[], 200),
             (&["a b"], 400),
             (&["cache.example", "cache.example"], 400),
         ] {
             let headers: Vec<_> = hosts.iter().map(|host| ("host", *host)).collect();
             assert_eq!(status(&policy, "GET /stats", &headers), expected, "{hosts:?}");
-            assert_eq!(status(&BrowserPolicy::default(), "GET /stats", &headers), 200, "{hosts:?}");
+            assert_eq!(status(&policy.clone().allow_host("*").unwrap(), "GET /stats", &headers), 200, "{hosts:?}");
         }
+
+        assert_eq!(status(&BrowserPolicy::default(), "GET /stats", &[HOST]), 403);
+        assert_eq!(status(&BrowserPolicy::default(), "GET http://other.example/stats", &[("host", "localhost")]), 403);
     }
 
     #[test]

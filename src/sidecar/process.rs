@@ -15,6 +15,8 @@ use tokio::time::{sleep, timeout};
 
 use super::contract::WorkerUrl;
 use super::launcher;
+use crate::host::listeners;
+use crate::types::Process;
 
 /// With this as its only argument, the program calls [`reap`].
 pub(crate) const REAPER_ARGUMENT: &str = "--worker-reaper";
@@ -36,6 +38,8 @@ pub(crate) fn reap() {
 pub(crate) struct WorkerProcess {
     command: Command,
     url: WorkerUrl,
+    /// Whether the worker may listen beyond loopback.
+    is_unprotected: bool,
     reaper: Child,
     /// The worker and its process group.
     running: Option<(Child, Pid)>,
@@ -43,12 +47,18 @@ pub(crate) struct WorkerProcess {
 
 impl WorkerProcess {
     /// Starts the reaper, but not yet the worker.
-    pub(crate) fn new(mut command: Command, url: WorkerUrl) -> io::Result<Self> {
+    pub(crate) fn new(mut command: Command, url: WorkerUrl, is_unprotected: bool) -> io::Result<Self> {
         command.env("PORT", url.port.to_string());
+
+        // Many frameworks read this variable.
+        if !is_unprotected && std::env::var_os("HOST").is_none() {
+            command.env("HOST", &url.host);
+        }
+
         let mut reaper = Command::new(std::env::current_exe()?);
         reaper.arg(REAPER_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
 
-        Ok(Self { command, url, reaper: reaper.spawn()?, running: None })
+        Ok(Self { command, url, is_unprotected, reaper: reaper.spawn()?, running: None })
     }
 
     pub(super) async fn start(&mut self) -> Result<(), String> {
@@ -76,6 +86,23 @@ impl WorkerProcess {
         tracing::info!(program, pid, "worker started");
 
         Ok(())
+    }
+
+    /// Fails if other machines could call the worker, which has no login.
+    pub(super) async fn check_exposure(&self) -> Result<(), String> {
+        if self.is_unprotected {
+            return Ok(());
+        }
+
+        let port = self.url.port;
+        let found = Process::real().run_blocking(move || listeners::outside_address(port)).await;
+        let Some(address) = found.map_err(|error| error.to_string())? else { return Ok(()) };
+
+        Err(format!(
+            "the worker listens on {address}, where other machines can call it without a login; let it listen only on \
+             127.0.0.1, as with `gunicorn --bind 127.0.0.1:{port}` or `app.listen({port}, \"127.0.0.1\")`, or allow \
+             that with --unprotected"
+        ))
     }
 
     async fn update_reaper(&mut self) {

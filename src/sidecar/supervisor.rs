@@ -100,8 +100,14 @@ pub(super) async fn start_worker<F: Future<Output = Result<(), ProbeError>>>(
         match result {
             Err(ProbeError::Down(_)) if BootClock.now() < deadline => sleep(STARTUP_PROBE_INTERVAL).await,
             Err(ProbeError::Down(reason)) => return Err(ProbeError::Down(describe_slow_start(limit, &reason))),
-            result => return result,
+            Err(error) => return Err(error),
+            Ok(()) => break,
         }
+    }
+
+    match process {
+        Some(process) => process.check_exposure().await.map_err(ProbeError::Misconfigured),
+        None => Ok(()),
     }
 }
 

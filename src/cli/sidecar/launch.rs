@@ -39,6 +39,7 @@ pub(super) fn own_url(mut address: SocketAddr, config: &Config) -> String {
 }
 
 pub(super) fn worker_process(
+    config: &Config,
     sidecar: &SidecarConfig,
     words: &[OsString],
     sidecar_url: &str,
@@ -50,7 +51,7 @@ pub(super) fn worker_process(
     command.args(arguments).env_remove(SUPERVISED_VARIABLE);
     command.env("SIDECAR_URL", sidecar_url).env("SIDECAR_TOKEN", &token.0);
 
-    WorkerProcess::new(command, sidecar.worker.clone())
+    WorkerProcess::new(command, sidecar.worker.clone(), config.is_unprotected)
         .map(Some)
         .map_err(|error| CliError::internal("cannot supervise the worker", error))
 }

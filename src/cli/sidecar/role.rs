@@ -64,7 +64,7 @@ impl SidecarRole {
         let service =
             Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, passthrough, body_max_bytes));
         let worker_token = WorkerToken::generate();
-        let process = worker_process(&sidecar, worker_command, &own_url(address, config), &worker_token)?;
+        let process = worker_process(config, &sidecar, worker_command, &own_url(address, config), &worker_token)?;
 
         let mut supervisor = WorkerSupervisor { service: Arc::clone(&service), process, start_timeout: config.wait };
 

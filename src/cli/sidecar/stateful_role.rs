@@ -58,7 +58,7 @@ impl StatefulRole {
             StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, passthrough.clone(), sidecar.consume.as_mut());
         let worker = Arc::new(worker);
         let worker_token = WorkerToken::generate();
-        let process = worker_process(&sidecar, worker_command, &own_url(address, config), &worker_token)?;
+        let process = worker_process(config, &sidecar, worker_command, &own_url(address, config), &worker_token)?;
         let mut supervisor = StatefulSupervisor::new(Arc::clone(&worker), process, sidecar.worker_timeout, config.wait);
 
         tracing::info!(worker = %sidecar.worker, "waiting for the worker");

@@ -36,6 +36,12 @@ impl FrameworkRing {
 
     /// Starts a sidecar with its worker, and waits until it is ready.
     async fn sidecar(&self, name: &str, flags: &str, worker: &str) -> NodeProcess {
+        let node = self.spawn(name, flags, worker);
+        node.wait_ready(LIMIT).await;
+        node
+    }
+
+    fn spawn(&self, name: &str, flags: &str, worker: &str) -> NodeProcess {
         let clients = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("clients");
         if !clients.join("frameworks").is_dir() || !clients.join("express").is_dir() {
             skip("Flask, FastAPI and Express");
@@ -51,9 +57,7 @@ impl FrameworkRing {
         command.env("PYTHONPATH", clients.join("frameworks")).env("PYTHONDONTWRITEBYTECODE", "1");
         command.env("NODE_PATH", clients.join("express/node_modules"));
 
-        let node = NodeProcess::spawn_command(name, command);
-        node.wait_ready(LIMIT).await;
-        node
+        NodeProcess::spawn_command(name, command)
     }
 
     /// A sidecar that owns the ring's only partition.
@@ -488,4 +492,16 @@ async fn a_message_that_blocks_the_worker_makes_no_dead_letters_of_others() {
 #[tokio::test]
 async fn a_message_that_blocks_a_stateful_worker_makes_no_dead_letters_of_others() {
     assert_only_the_blocking_message_becomes_a_dead_letter("--state", "--call-timeout").await;
+}
+
+#[tokio::test]
+async fn a_worker_that_listens_on_all_interfaces_is_refused_unless_a_flag_allows_it() {
+    let ring = FrameworkRing::new().await;
+    let worker = "python3 -m gunicorn flask_app:app";
+
+    let refused = ring.spawn("w1", "", worker);
+    assert_eq!(refused.wait_exit(LIMIT).await, Some(2));
+    assert!(refused.log().contains("gunicorn --bind 127.0.0.1:"), "{}", refused.log());
+
+    ring.sidecar("w1", "--unprotected", worker).await;
 }

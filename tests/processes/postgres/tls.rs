@@ -166,3 +166,24 @@ async fn a_certificate_for_another_name_is_rejected_with_the_mode_that_accepts_i
     assert_wrong(required.map(drop), "sslmode=verify-ca");
     assert_eq!(is_encrypted(&server, "other.example", &with_mode("verify-ca")).await, Ok(true));
 }
+
+#[tokio::test]
+async fn a_server_on_another_machine_is_verified_by_default() {
+    let mut server = PostgresServer::start();
+
+    // This is not a loopback address, but connections to it stay on this machine.
+    let check = async |server: &PostgresServer, parameters: &str| {
+        let url = format!("postgres://postgres@{HOST}:{}/postgres?hostaddr=0.0.0.0&{parameters}", server.port());
+        Database::at(&url, 1).unwrap().check_notify().await
+    };
+
+    assert_wrong(check(&server, "").await, "sslmode=disable");
+    check(&server, "sslmode=disable").await.unwrap();
+
+    let authority = Authority::new("ours");
+    serve(&mut server, &authority.issue(HOST), "");
+
+    assert_wrong(check(&server, "").await, "sslrootcert=FILE");
+    check(&server, &format!("sslrootcert={}", authority.file.display())).await.unwrap();
+    check(&server, "sslmode=require").await.unwrap();
+}

@@ -93,6 +93,10 @@ pub(super) fn describe_error(error: &(dyn Error + 'static)) -> String {
     // Unlike libpq, every mode but `verify-ca` checks the name if the URL has `sslrootcert`.
     if text.contains("not valid for name") || text.contains("NotValidForName") {
         text.push_str("; use the certificate's host name, or sslmode=verify-ca to accept any name");
+    } else if text.contains("UnknownIssuer") {
+        text.push_str("; name the certificate's authority with sslrootcert=FILE");
+    } else if text.contains("server does not support TLS") {
+        text.push_str("; turn on TLS in the server, or set sslmode=disable if the network is trusted");
     }
 
     text

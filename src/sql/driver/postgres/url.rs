@@ -1,5 +1,9 @@
 //! Translates a URL with libpq's parameters into one that the client library accepts.
 
+use std::net::IpAddr;
+
+use tokio_postgres::config::{Config, Host};
+
 use super::tls::{TlsSettings, TlsVerification};
 
 /// Parameters that make no difference to this client. It always uses UTF-8 and unnamed statements, and supports neither
@@ -48,6 +52,16 @@ pub(super) fn translate(url: &str) -> Result<TranslatedUrl, String> {
         }
     }
 
+    let with_parameters = |retained: &[String]| match retained {
+        [] => base.to_owned(),
+        _ => format!("{base}?{}", retained.join("&")),
+    };
+
+    // libpq's default would send the password to any server that responds.
+    if mode.is_empty() && !is_local(&with_parameters(&retained)) {
+        mode = "verify-full";
+    }
+
     let (client_mode, verification) = match (mode, authorities) {
         (_, Some(file)) if file == "system" => ("require", TlsVerification::ChainAndName(None)),
         ("verify-ca", Some(file)) => ("require", TlsVerification::Chain(file)),
@@ -71,7 +85,7 @@ pub(super) fn translate(url: &str) -> Result<TranslatedUrl, String> {
         (None, None) => None,
     };
 
-    let url = if retained.is_empty() { base.to_owned() } else { format!("{base}?{}", retained.join("&")) };
+    let url = with_parameters(&retained);
     let is_direct = retained.iter().any(|parameter| parameter == "sslnegotiation=direct");
 
     // The client library fails such a handshake, and the connection would fall back to plain text.
@@ -80,6 +94,22 @@ pub(super) fn translate(url: &str) -> Result<TranslatedUrl, String> {
     }
 
     Ok(TranslatedUrl { url, tls: TlsSettings { verification, identity, is_direct }, prefers_standby })
+}
+
+/// Whether all hosts are Unix sockets or on loopback.
+fn is_local(url: &str) -> bool {
+    let Ok(config) = url.parse::<Config>() else { return false };
+    let is_local_host = |host: &Host| match host {
+        Host::Tcp(name) => {
+            name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        }
+        Host::Unix(_) => true,
+    };
+
+    match config.get_hostaddrs() {
+        [] => config.get_hosts().iter().all(is_local_host),
+        addresses => addresses.iter().all(IpAddr::is_loopback),
+    }
 }
 
 #[cfg(test)]
@@ -94,6 +124,19 @@ mod tests {
                 translate(&format!("postgres://db/shop?sslrootcert=system{mode}")).unwrap();
             assert_eq!(tls.verification, TlsVerification::ChainAndName(None), "{mode}");
             assert_eq!(url, "postgres://db/shop?sslmode=require");
+        }
+    }
+
+    #[test]
+    fn only_a_server_on_this_machine_is_unverified_by_default() {
+        let is_verified = |url: &str| translate(url).unwrap().tls.verification != TlsVerification::Unverified;
+
+        for rest in ["db/shop", "10.0.0.1/shop", "localhost,db/shop", "/shop?host=db", "localhost/?hostaddr=10.0.0.1"] {
+            assert!(is_verified(&format!("postgres://app@{rest}")), "{rest}");
+        }
+
+        for rest in ["localhost/shop", "127.0.0.1,[::1]/shop", "%2Frun/shop", "db/shop?sslmode=prefer"] {
+            assert!(!is_verified(&format!("postgres://app@{rest}")), "{rest}");
         }
     }
 
@@ -114,7 +157,7 @@ mod tests {
             "gssencmode=require",
             "sslmode=verify-ca",
             "sslkey=client.key",
-            "sslnegotiation=direct",
+            "sslnegotiation=direct&sslmode=prefer",
             "sslnegotiation=direct&sslmode=allow",
         ] {
             assert!(translate(&format!("postgres://db/shop?{parameter}")).is_err(), "{parameter}");

@@ -120,13 +120,12 @@ async fn requests_are_journalled_and_every_front_end_reads_the_same_pages() {
     assert_eq!((get("/get?key=user:1").await.status, get("/get?key=user:2").await.status), (200, 404));
     assert_eq!(http.post(&node.url("/v1/keys/user:1/incr").await, &json!(1)).await.unwrap().status, 400);
     http.delete(&node.url("/v1/keys?prefix=user:").await).await.unwrap();
-    for (kind, field, value) in [
-        ("cache.hit", "key", "user:1"),
-        ("cache.miss", "key", "user:2"),
-        ("request.refused", "operation", "incr"),
-        ("cache.invalidated", "prefix", "user:"),
-    ] {
+    for (kind, field, value) in [("request.refused", "operation", "incr"), ("cache.invalidated", "prefix", "user:")] {
         assert_eq!(written(&nats, kind, "node-1").await[field], value);
+    }
+    for kind in ["cache.hit", "cache.miss", "request.refused"] {
+        let event = written(&nats, kind, "node-1").await;
+        assert!(event["partition"].is_u64() && !event.to_string().contains("user:"), "{event}");
     }
     assert!(written(&nats, "figures.snapshot", "node-1").await["entries"].is_u64());
 

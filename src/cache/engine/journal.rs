@@ -22,7 +22,7 @@ pub(in crate::cache) struct CacheJournal {
 }
 
 impl CacheJournal {
-    pub(super) fn sample_read(&self, partition: PartitionId, key: &[u8], is_hit: bool, now: Time) {
+    pub(super) fn sample_read(&self, partition: PartitionId, is_hit: bool, now: Time) {
         let Some(buffer) = self.buffer.get() else { return };
 
         let advance_if_due = |due_ns| (now.as_nanos() >= due_ns).then(|| (now + SAMPLE_EVERY).as_nanos());
@@ -31,7 +31,8 @@ impl CacheJournal {
             .try_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due)
             .is_ok()
         {
-            let fields = json!({ "key": key_text(key), "partition": partition });
+            // The key is left out, because it can be a secret, such as a session's ID.
+            let fields = json!({ "partition": partition });
             buffer.add(if is_hit { "cache.hit" } else { "cache.miss" }, fields);
         }
     }

@@ -30,7 +30,7 @@ pub(super) fn get<T>(
     context.ensure_loaded(&data, found.as_ref(), now)?;
 
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
-    store.journal.sample_read(grant.partition, key, found.is_some(), now);
+    store.journal.sample_read(grant.partition, found.is_some(), now);
 
     let version = found.map_or(data.last_version(), |item| item.version);
     Ok((respond(found, now), version))

@@ -110,10 +110,10 @@ fn parse_secret(value: Value) -> Result<String, &'static str> {
 fn parse_role(value: Value) -> Result<TokenRole, &'static str> {
     let is_given = |role: &TokenRole| matches!(&value, Value::Text(text) if text.eq_ignore_ascii_case(role.name()));
 
-    [TokenRole::Read, TokenRole::Write, TokenRole::Admin]
+    [TokenRole::Metrics, TokenRole::Read, TokenRole::Write, TokenRole::Admin]
         .into_iter()
         .find(is_given)
-        .ok_or("`role` must be read, write or admin")
+        .ok_or("`role` must be metrics, read, write or admin")
 }
 
 fn parse_prefixes(value: Value) -> Result<Vec<String>, &'static str> {

@@ -17,6 +17,7 @@ const QUOTED_KEY_MAX_CHARS: usize = 100;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum TokenRole {
+    Metrics,
     Read,
     Write,
     Admin,
@@ -25,6 +26,7 @@ pub(crate) enum TokenRole {
 impl TokenRole {
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::Metrics => "metrics",
             Self::Read => "read",
             Self::Write => "write",
             Self::Admin => "admin",

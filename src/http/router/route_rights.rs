@@ -6,7 +6,7 @@ use self::Keys::{All, CheckedByHandler, Entry, InQuery, Nothing};
 use crate::http::handlers::rest;
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::KeyParam;
-use crate::http::protocol::rights::TokenRole::{Admin, Read, Write};
+use crate::http::protocol::rights::TokenRole::{Admin, Metrics, Read, Write};
 use crate::http::protocol::rights::{Principal, TokenRole};
 
 /// The keys that a request uses or reveals.
@@ -46,10 +46,11 @@ impl RouteRights {
             ("GET", "/v1/keys" | "/v1/count" | "/v1/watch" | "/hot" | "/v1/overview") => (Read, CheckedByHandler),
             ("DELETE", "/v1/keys") => (Write, CheckedByHandler),
             ("POST", "/v1/call/{operation}") | ("GET", "/v1/watch/{operation}") => (Read, CheckedByHandler),
-            ("GET", "/v1/state" | "/v1/state/" | "/v1/state/{*key}") => (Read, CheckedByHandler),
+            ("GET", "/v1/state" | "/v1/state/" | "/v1/state/{*key}") => (Admin, CheckedByHandler),
             ("PUT" | "DELETE", "/v1/state/" | "/v1/state/{*key}") => (Admin, CheckedByHandler),
             ("GET", "/stats" | "/alerts" | "/journal") => (Read, All),
-            ("GET", "/ring" | "/metrics" | "/v1/history" | "/v1/grant" | "/openapi.json") => (Read, Nothing),
+            ("GET", "/metrics") => (Metrics, Nothing),
+            ("GET", "/ring" | "/v1/history" | "/v1/grant" | "/openapi.json") => (Read, Nothing),
             _ => (Admin, All),
         };
 

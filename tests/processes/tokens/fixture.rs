@@ -24,7 +24,7 @@ use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 
 pub const LIMIT: Duration = Duration::from_secs(60);
-pub const ROLES: [&str; 3] = ["read", "write", "admin"];
+pub const ROLES: [&str; 4] = ["metrics", "read", "write", "admin"];
 
 /// One entry of the file. The secret is `s3cret-NAME`.
 pub fn token(name: &str, role: &str, prefixes: Option<&[&str]>) -> String {

@@ -56,9 +56,9 @@ fn cases_of(endpoint: &str) -> Vec<Case> {
     }
 
     match route {
-        "GET /v1/keys/{key}" | "HEAD /v1/keys/{key}" | "GET /v1/state/{key}" => in_path_and_query("read"),
+        "GET /v1/keys/{key}" | "HEAD /v1/keys/{key}" => in_path_and_query("read"),
         "PUT /v1/keys/{key}" | "PATCH /v1/keys/{key}" | "DELETE /v1/keys/{key}" => in_path_and_query("write"),
-        "PUT /v1/state/{key}" | "DELETE /v1/state/{key}" => in_path_and_query("admin"),
+        "GET /v1/state/{key}" | "PUT /v1/state/{key}" | "DELETE /v1/state/{key}" => in_path_and_query("admin"),
         "GET /get" | "GET /owner" => vec![with("key=KEY", "read", Named)],
         "DELETE /delete" => vec![with("key=KEY", "write", Named)],
         "POST /set" => vec![case_with_body(route, r#"{"key":"KEY","value":1}"#, "write")],
@@ -86,14 +86,16 @@ fn cases_of(endpoint: &str) -> Vec<Case> {
             case(route, "read", All),
         ],
         "GET /v1/watch/{operation}" => vec![case("GET /v1/watch/peek?key=KEY", "read", Named)],
-        "GET /v1/state" => vec![with("prefix=KEY", "read", Named), case(route, "read", All)],
+        "GET /v1/state" => vec![with("prefix=KEY", "admin", Named), case(route, "admin", All)],
         "POST /v1/call/{operation}" => vec![
             case("POST /v1/call/add?key=KEY", "write", Named),
             case_with_body("POST /v1/call/add", r#"{"key":"KEY"}"#, "write"),
         ],
         "GET /stats" | "GET /alerts" | "GET /journal" => vec![case(route, "read", All)],
-        "GET /health" | "GET /ready" | "GET /ring" | "GET /metrics" | "GET /openapi.json" | "GET /v1/history"
-        | "GET /v1/grant" | "GET /hot" | "GET /v1/overview" => vec![case(route, "read", Any)],
+        "GET /health" | "GET /ready" | "GET /metrics" => vec![case(route, "metrics", Any)],
+        "GET /ring" | "GET /openapi.json" | "GET /v1/history" | "GET /v1/grant" | "GET /hot" | "GET /v1/overview" => {
+            vec![case(route, "read", Any)]
+        }
         _ => panic!("{endpoint} needs a row in src/http/router/route_rights.rs, and an expectation in this test"),
     }
 }

@@ -126,6 +126,10 @@ impl EntryBuilder {
             Event::Member { node, change: MemberChange::Joined } if self.is_coordinator => {
                 JournalDraft { kind: "node.joined", node: node.clone(), fields: json!({}) }
             }
+            // Its detail is a key that is in use, which can be a session's ID.
+            Event::AlertRaised { alert: alert @ AlertKind::HotKey, .. } => {
+                self.local_entry("alert.raised", json!({ "alert": alert.name() }))
+            }
             Event::AlertRaised { alert, detail } if self.is_coordinator || !alert.is_about_ring() => {
                 self.local_entry("alert.raised", json!({ "alert": alert.name(), "why": detail }))
             }

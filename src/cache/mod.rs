@@ -82,7 +82,7 @@ pub(crate) use self::{
     client::watch::WatchNotice,
     client::{batch, selection_params},
     model::limits::MAX_PERMIT,
-    model::limits::named_ttl_from_text,
+    model::limits::{named_duration_from_text, named_ttl_from_text},
     model::{content_type, merge, number, tags},
     protocol::evictions::EvictionSummary,
     protocol::{command, fields, json, misnamed_fields, misspellings, plain, table},

@@ -104,7 +104,7 @@ async fn a_parameter_that_an_operation_does_not_describe_is_rejected() {
 #[tokio::test]
 async fn options_that_a_route_would_ignore_are_rejected() {
     let (fake, _) = fake().await;
-    ask(&fake, "PUT /v1/keys/k?unknown=1", &["limit: 1", "cache-control: max-age=0"], "v").await.status_is(201);
+    ask(&fake, "PUT /v1/keys/k?unknown=1", &["limit: 1"], "v").await.status_is(201);
 
     for (line, header, body, says) in [
         ("DELETE /v1/keys/k", "cache-tag: a", "", "cache-tag"),
@@ -184,10 +184,22 @@ async fn incr_reports_the_time_left_rounded_up() {
 }
 
 #[tokio::test]
-async fn a_browsers_max_age_of_zero_sets_no_ttl() {
+async fn a_ttl_of_zero_in_a_parameter_or_header_stores_nothing() {
     let (fake, _) = fake().await;
-    let counted = ask(&fake, "POST /v1/keys/n/incr", &["cache-control: max-age=0"], "").await;
-    counted.is(200, &[("cache-control", Some("no-cache"))], b"1");
+
+    for (line, headers) in [
+        ("PUT /v1/keys/n?ttl=0", &[][..]),
+        ("PUT /v1/keys/n?ttl=0s", &[]),
+        ("PUT /v1/keys/n", &["cache-control: max-age=0"]),
+        ("POST /v1/keys/n/incr?ttl=0", &[]),
+        ("POST /v1/keys/n/incr?new_ttl=0", &[]),
+        ("POST /v1/keys/n/incr", &["cache-control: max-age=0"]),
+        ("POST /v1/keys/n/get-or-set?ttl=0", &[]),
+    ] {
+        ask(&fake, line, headers, "1").await.refused(400, "bad_request", "TTL must be");
+    }
+
+    ask(&fake, "GET /v1/keys/n", &["cache-control: max-age=0"], "").await.status_is(404);
 }
 
 #[tokio::test]

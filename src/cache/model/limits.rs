@@ -130,8 +130,16 @@ pub(crate) fn named_ttl_from_seconds(kind: &str, name: &str, seconds: f64) -> Re
     Ok((!ttl.is_zero()).then_some(ttl))
 }
 
-/// Parses a TTL in a header or parameter (`kind`): a number of seconds, or a duration with units.
-pub(crate) fn named_ttl_from_text(kind: &str, name: &str, text: &str) -> Result<Option<Duration>, ServiceError> {
+/// Parses a TTL in a header or parameter (`kind`). Zero is rejected, because a caller that has computed it expects the
+/// entry to be gone at once.
+pub(crate) fn named_ttl_from_text(kind: &str, name: &str, text: &str) -> Result<Duration, ServiceError> {
+    let ttl = named_duration_from_text(kind, name, text)?;
+
+    ttl.ok_or_else(|| bad_request(format!("{kind} \"{name}\": the TTL must be above 0; omit it for the default TTL")))
+}
+
+/// Parses a number of seconds, or a duration with units, in a header or parameter (`kind`). Zero gives `None`.
+pub(crate) fn named_duration_from_text(kind: &str, name: &str, text: &str) -> Result<Option<Duration>, ServiceError> {
     let text = text.trim();
     let Some(seconds) = text.parse().ok().or_else(|| duration_seconds(text)) else {
         return Err(bad_request(format!("{kind} \"{name}\": expected {EXPECTED_TTL}, got '{}'", text.escape_debug())));

@@ -185,7 +185,7 @@ fn ttl_field(name: &str, field: &str, text: &str) -> Result<String, ServiceError
     let ttl = named_ttl_from_text("header", name, text)?;
 
     // A number is passed on as given, so that it is not rounded up twice.
-    let seconds: f64 = text.trim().parse().unwrap_or_else(|_| ttl.unwrap_or_default().as_secs_f64());
+    let seconds: f64 = text.trim().parse().unwrap_or_else(|_| ttl.as_secs_f64());
 
     // The value is finite and prints without an exponent, so it is a valid JSON number.
     Ok(format!(r#","{field}":{seconds}"#))
@@ -255,9 +255,8 @@ mod tests {
         assert_eq!(set_with("1.5").unwrap(), Some(Duration::from_millis(1500)));
         assert_eq!(set_with("1e2").unwrap(), Some(Duration::from_secs(100)));
         assert_eq!(set_with("5m").unwrap(), Some(Duration::from_secs(300)));
-        assert_eq!(set_with("0").unwrap(), None);
 
-        for bad in ["soon", "-1", "nan", "inf", "1e300", ""] {
+        for bad in ["0", "0s", "soon", "-1", "nan", "inf", "1e300", ""] {
             let rejected = set_with(bad).unwrap_err();
             assert!(
                 rejected.code == "bad_request" && rejected.message.to_lowercase().contains("ttl"),

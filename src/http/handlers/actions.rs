@@ -29,7 +29,7 @@ use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
     MERGE_PATCH, etag, max_age, preconditions, reject_preconditions, set_entry_headers, stale_for, with_stale_window,
 };
-use crate::http::protocol::parameters::{parameter, reject_unsupported, seconds_parameter, ttl, value};
+use crate::http::protocol::parameters::{self, parameter, reject_unsupported, seconds_parameter, ttl, value};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
 use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
@@ -83,7 +83,11 @@ pub(super) async fn run_action(
         content_type: &stored_type,
         by: if spec.takes == Takes::Number { increment(uri, &in_body)? } else { None },
         ttl,
-        new_ttl: if spec.new_ttl { seconds_parameter(uri, "new_ttl")?.or(in_body.new_ttl) } else { None },
+        new_ttl: if spec.new_ttl {
+            parameters::ttl(uri, &HeaderMap::new(), "new_ttl")?.or(in_body.new_ttl)
+        } else {
+            None
+        },
         refresh: if spec.refresh {
             seconds_parameter(uri, "refresh")?.or(stale_window).or(in_body.refresh)
         } else {

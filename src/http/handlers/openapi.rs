@@ -72,6 +72,10 @@ fn schemas() -> Value {
             "type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES,
             "description": "The length limit is in UTF-8 bytes",
         },
+        "Ttl": {
+            "type": "number", "exclusiveMinimum": 0, "maximum": MAX_TTL_SECONDS,
+            "description": "In seconds. A duration such as 5m is also accepted",
+        },
         "Seconds": {
             "type": "number", "minimum": 0, "maximum": MAX_TTL_SECONDS,
             "description": "0 is the same as omitting the value. A duration such as 5m is also accepted",
@@ -151,7 +155,7 @@ fn entry_parameters(spec: &Spec, is_read_method: bool) -> Vec<Value> {
     }
 
     if spec.new_ttl {
-        let mut new_ttl = query("new_ttl", schema("Seconds"));
+        let mut new_ttl = query("new_ttl", schema("Ttl"));
         new_ttl["description"] = json!("TTL in seconds if the entry is created; cannot be combined with ttl");
         parameters.push(new_ttl);
     }
@@ -161,17 +165,13 @@ fn entry_parameters(spec: &Spec, is_read_method: bool) -> Vec<Value> {
     }
 
     if spec.ttl != TakesTtl::No {
-        let mut ttl = query("ttl", schema("Seconds"));
+        let mut ttl = query("ttl", schema("Ttl"));
         ttl["required"] = json!(spec.ttl == TakesTtl::Required);
         ttl["description"] = json!("TTL in seconds, counted from now; Cache-Control: max-age is an alternative");
 
         if spec.name == "get-or-load" {
             ttl["description"] = json!("Lifetime of the permit in seconds (default 10)");
             ttl["schema"] = json!({ "type": "number", "minimum": 0, "maximum": MAX_PERMIT.as_secs() });
-        }
-
-        if spec.ttl == TakesTtl::Required {
-            ttl["schema"] = json!({ "type": "number", "exclusiveMinimum": 0, "maximum": MAX_TTL_SECONDS });
         }
 
         parameters.push(ttl);

@@ -207,16 +207,14 @@ pub(in crate::http) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, Ap
 }
 
 /// Parses the TTL from `Cache-Control: max-age=…`. Unrelated directives are ignored, as RFC 9111 requires.
-///
-/// So is `max-age=0`, which browsers add to requests that bypass their cache. They add no `stale-…` directive.
 pub(in crate::http) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     let [max_age, shared_max_age] = directive_durations(headers, ["max-age", "s-maxage"])?;
-    if shared_max_age == Some(Duration::ZERO) || max_age == Some(Duration::ZERO) && stale_for(headers)?.is_some() {
+    if [max_age, shared_max_age].contains(&Some(Duration::ZERO)) {
         return Err(ApiError::bad_request("header cache-control: the TTL must be at least 1 s; omit it for no TTL"));
     }
 
     // `s-maxage` is meant for shared caches such as this one, but `max-age` wins, because existing clients rely on it.
-    Ok(max_age.filter(|max_age| !max_age.is_zero()).or(shared_max_age))
+    Ok(max_age.or(shared_max_age))
 }
 
 /// Whether `Cache-Control` attempts to set a TTL, validly or not. Ignores `max-age=0`, which browsers send unprompted.
@@ -523,7 +521,6 @@ mod tests {
             ("s-maxage=5", Some(5)),
             ("s-maxage=5, max-age=60", Some(60)),
             ("", None),
-            ("max-age=0", None),
         ] {
             assert_eq!(parse(line).unwrap(), seconds.map(Duration::from_secs), "{line}");
         }
@@ -531,6 +528,7 @@ mod tests {
         for bad in [
             "max-age",
             "max-age=",
+            "max-age=0",
             "s-maxage=0",
             "max-age=0, stale-if-error=5",
             "max-age=-1",

@@ -19,7 +19,7 @@ use crate::cache::json::{BodyOptions, parse_version};
 use crate::cache::misnamed_fields::IntendedOption;
 use crate::cache::misspellings::{Argument, Misspelling};
 use crate::cache::table::{Spec, find};
-use crate::cache::{Condition, ContentType, check_key, named_ttl_from_text};
+use crate::cache::{Condition, ContentType, check_key, named_duration_from_text, named_ttl_from_text};
 use crate::types::{Consistency, ReadFrom, UnknownConsistency, nearest_name};
 
 /// Extractor for the `key` query parameter, validated against the cache's limits.
@@ -100,7 +100,9 @@ pub(crate) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiEr
 
 /// Parses a query parameter as a number of seconds, or a duration with units.
 pub(in crate::http) fn seconds_parameter(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
-    ttl(uri, &HeaderMap::new(), parameter)
+    let Some(text) = self::parameter(uri.query().unwrap_or(""), parameter)? else { return Ok(None) };
+
+    Ok(named_duration_from_text("parameter", parameter, &text)?)
 }
 
 /// Parses a boolean query parameter, which defaults to false.
@@ -308,7 +310,7 @@ pub(in crate::http) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result
     match (parameter(query, name)?, headers::max_age(headers)?) {
         (None, max_age) => Ok(max_age),
         (Some(_), Some(_)) => Err(ApiError::bad_request("specify the TTL as ?ttl= or as max-age, not both")),
-        (Some(text), None) => Ok(named_ttl_from_text("parameter", name, &text)?),
+        (Some(text), None) => Ok(Some(named_ttl_from_text("parameter", name, &text)?)),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::host::redact;
 const URL_COMPONENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 
 /// Defaults of the settings that have one.
-const DEFAULTS: [(&str, &str); 9] = [
+const DEFAULTS: [(&str, &str); 8] = [
     ("prefix", ""),
     ("ttl", "10m"),
     ("stale-while-revalidate", "0s"),
@@ -24,7 +24,6 @@ const DEFAULTS: [(&str, &str); 9] = [
     ("missing-for", "1s"),
     ("timeout", "3s"),
     ("connections", "4"),
-    ("mode", "read"),
     ("write-delay", "200ms"),
 ];
 
@@ -76,6 +75,8 @@ pub(crate) struct StoreConfig {
     /// Maximum number of connections, and of concurrent loads.
     pub(crate) connections: usize,
     pub(crate) mode: StoreMode,
+    /// The settings give no mode, so a caller may expect a write to reach the database.
+    pub(crate) rejects_writes: bool,
     /// PostgreSQL notification channel on which the database announces changed keys.
     pub(crate) notify: Option<String>,
 }
@@ -156,7 +157,7 @@ impl StoreSettings {
             }
         };
 
-        let mode = match self.value("mode") {
+        let mode = match self.get("mode").unwrap_or("read") {
             "read" => StoreMode::Read,
             "write-through" => StoreMode::WriteThrough,
             "write-behind" => StoreMode::WriteBehind(self.parsed("store.write-delay", parse::write_delay)?),
@@ -186,6 +187,7 @@ impl StoreSettings {
             missing_for: self.parsed("store.missing-for", parse::store_span)?,
             timeout: self.parsed("store.timeout", parse::store_timeout)?,
             mode,
+            rejects_writes: self.get("mode").is_none(),
             notify: given("notify"),
         })
     }

@@ -269,3 +269,23 @@ async fn a_restore_inserts_deleted_rows_only_if_asked() {
     assert_eq!(restore(&["--write-rows"])["restored"], 1);
     assert_eq!(ring.text("select v from n"), "row");
 }
+
+#[tokio::test]
+async fn a_store_without_a_mode_rejects_writes_that_would_hide_its_rows() {
+    let schema = "create table n(id text primary key, v text); insert into n values ('1', '5');
+                  create table r(id text primary key, v text)";
+    let ring = SqliteRing::start(1, schema, &[("n", ""), ("r", "mode = 'read'")]).await;
+
+    for (method, path) in [(Method::PUT, "n:1"), (Method::DELETE, "n:1"), (Method::POST, "n:1/incr")] {
+        let url = ring.cluster.nodes[0].url(&format!("/v1/keys/{path}")).await;
+        let body = (method == Method::PUT).then(|| "6".into());
+        let answer = ring.cluster.http.request_with(method, &url, &[], body).await.unwrap();
+
+        assert!(answer.status == 400 && answer.text().contains("has no mode"), "{path}: {}", answer.text());
+        assert_eq!(ring.cluster.get(0, "/v1/keys/n:1").await.unwrap().text(), "5");
+    }
+
+    ring.send(Method::POST, "/v1/keys/n:1/touch?ttl=60", "").await;
+    ring.send(Method::POST, "/v1/keys/n:1/evict", "").await;
+    ring.send(Method::PUT, "/v1/keys/r:1", "6").await;
+}

@@ -99,6 +99,7 @@ pub struct BackingStore {
     pub(super) concurrency: usize,
     pub(super) writer: Option<(Arc<dyn Writer>, WriteMode)>,
     pub(super) reads_back_writes: bool,
+    pub(super) rejects_writes: bool,
 }
 
 impl fmt::Debug for BackingStore {
@@ -122,6 +123,7 @@ impl BackingStore {
             concurrency: 4,
             writer: None,
             reads_back_writes: false,
+            rejects_writes: false,
         }
     }
 
@@ -201,6 +203,12 @@ impl BackingStore {
     #[must_use]
     pub fn loads_at_once(self, concurrency: usize) -> Self {
         Self { concurrency: concurrency.max(1), ..self }
+    }
+
+    /// Rejects the commands that would change a value in the cache only.
+    #[cfg(feature = "cli")]
+    pub(crate) fn reject_writes(self) -> Self {
+        Self { rejects_writes: true, ..self }
     }
 
     /// The grace period: how long an entry is retained after it has become stale.

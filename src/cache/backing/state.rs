@@ -88,6 +88,7 @@ impl BackingState {
         let describe = |source: &Arc<BackingSource>| BackedPrefix {
             prefix: source.settings.prefix[..].into(),
             has_writer: source.has_writer(),
+            rejects_writes: source.settings.rejects_writes,
             is_written_through: source.is_written_through(),
             grace: source.settings.grace(),
         };

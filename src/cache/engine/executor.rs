@@ -41,6 +41,7 @@ pub(in crate::cache) struct CommandCall<'a> {
 pub(in crate::cache) struct BackedPrefix {
     pub(in crate::cache) prefix: Box<[u8]>,
     pub(in crate::cache) has_writer: bool,
+    pub(in crate::cache) rejects_writes: bool,
     pub(in crate::cache) is_written_through: bool,
     /// The last part of an entry's TTL, in which it is stale.
     pub(in crate::cache) grace: Duration,
@@ -107,6 +108,10 @@ impl Executor {
         let mut context =
             CommandContext { dedup_key: call.dedup_key, backing_ttl, ..CommandContext::new(call.grant, call.key) };
         if let Some(backed) = self.backing_of(call.key) {
+            if backed.rejects(call.command) {
+                return Err(write_without_mode(call.command));
+            }
+
             backed.describe(call.command, &mut context);
         }
 
@@ -176,7 +181,14 @@ impl Executor {
 impl BackedPrefix {
     /// Whether the command is a write that depends on the database. A read finds out under the partition's lock.
     fn must_prepare(&self, command: &Command<'_>) -> bool {
-        !command.is_read_only() && (self.has_writer || command.needs_entry())
+        !command.is_read_only() && (self.has_writer || command.needs_entry() || self.rejects(command))
+    }
+
+    fn rejects(&self, command: &Command<'_>) -> bool {
+        let changes_only_ttl =
+            matches!(command, Command::Touch { .. } | Command::Persist { .. } | Command::GetAndTouch { .. });
+
+        self.rejects_writes && command.needs_backing_write() && !changes_only_ttl
     }
 
     fn describe(&self, command: &Command<'_>, context: &mut CommandContext<'_>) {
@@ -193,6 +205,15 @@ impl BackedPrefix {
             context.is_cache_only = true;
         }
     }
+}
+
+#[cold]
+fn write_without_mode(command: &Command<'_>) -> ServiceError {
+    ServiceError::bad_request(format!(
+        "{} would not change the database, because the key's store has no mode; change the row and use evict, or set \
+         the store's mode to write-through, write-behind, or read to change only the cache",
+        command.name()
+    ))
 }
 
 impl AppliedCommand {

@@ -134,6 +134,7 @@ async fn open_one(store: &StoreConfig, resolved: &ResolvedStore) -> Result<Backi
     let backing = match (store.mode, writer) {
         (StoreMode::WriteThrough, Some(writer)) => backing.write_through(writer).read_back_writes(),
         (StoreMode::WriteBehind(delay), Some(writer)) => backing.write_behind(writer, delay).read_back_writes(),
+        _ if store.rejects_writes => backing.reject_writes(),
         _ => backing,
     };
 

@@ -1,6 +1,6 @@
 //! Embeds the cache and its HTTP API in your own program, next to routes that use the cache as a library.
 //!
-//! Start NATS (`nats-server -js`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`), then run:
 //! ```sh
 //! cargo run --example cache_http
 //! curl localhost:8080/square/12         # computed, then from the cache, wherever in the ring that is

@@ -1,6 +1,6 @@
 //! Per-key counters whose state moves with their partitions, so no increment is lost as nodes join and leave.
 //!
-//! Start NATS (`nats-server -js`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`), then run:
 //! ```sh
 //! cargo run --example counter
 //! ```

@@ -1,6 +1,6 @@
 //! Compares fencing tokens in SQL, so that a database rejects writes from a former owner.
 //!
-//! Start NATS (`nats-server -js`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`), then run:
 //! ```sh
 //! cargo run --example external_store
 //! ```

@@ -1,6 +1,6 @@
 //! Runs a job on exactly one node, with a fencing token. The leader is the owner of a ring's only partition.
 //!
-//! Start NATS (`nats-server -js`), then run this in two terminals, with different names:
+//! Start NATS (`nats-server -c nats/single.conf`), then run this in two terminals, with different names:
 //! ```sh
 //! cargo run --example leader -- nats://localhost:4222 node-1
 //! ```

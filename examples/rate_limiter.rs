@@ -1,6 +1,6 @@
 //! Limits each caller's requests per minute, counted across all processes of a service.
 //!
-//! Start NATS (`nats-server -js`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`), then run:
 //! ```sh
 //! cargo run --example rate_limiter
 //! for i in 1 2 3 4 5 6; do curl -i -H 'x-api-key: ann' localhost:8083/hello; done

@@ -1,7 +1,7 @@
 //! A session store for a web service. Any process can serve any session, and sessions outlive the process that created
 //! them.
 //!
-//! Start NATS (`nats-server -js`), then run in two terminals:
+//! Start NATS (`nats-server -c nats/single.conf`), then run in two terminals:
 //! ```sh
 //! cargo run --example session_store -- nats://localhost:4222 127.0.0.1:8081
 //! cargo run --example session_store -- nats://localhost:4222 127.0.0.1:8082

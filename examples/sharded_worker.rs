@@ -1,7 +1,7 @@
 //! Background jobs sharded by partition. A partition's jobs run on its owner, in order and once each, as nodes join and
 //! leave.
 //!
-//! Start NATS (`nats-server -js`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`), then run:
 //! ```sh
 //! cargo run --example sharded_worker
 //! ```

@@ -1,7 +1,7 @@
 //! Runs three cache nodes in one process, over one pair of connections. One node leaves, and every key remains
 //! readable.
 //!
-//! Start NATS (`nats-server -js`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`), then run:
 //! ```sh
 //! cargo run --example three_nodes_embedded
 //! ```

@@ -1,6 +1,6 @@
 //! A custom backing store. Counters are loaded from it once, and written back later in batches.
 //!
-//! Start NATS (`nats-server -js`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`), then run:
 //! ```sh
 //! cargo run --example write_behind
 //! ```

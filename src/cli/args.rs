@@ -22,7 +22,7 @@ Precedence: flags, then environment variables, the --config file, the NATS conte
 Long flags also work with one dash: -node node-1.
 
 Examples:
-  nats-server -js                          # start NATS in another terminal
+  nats-server -js -a 127.0.0.1 -sd nats    # start NATS in another terminal
   nats-ring --node node-1 --http :8081     # start a ring with one node
   nats-ring --node node-2 --http :8082     # add a second node
   nats-ring --config ring.toml --zone a --weight 2

@@ -48,7 +48,7 @@ pub enum ConnectError {
     /// No server responded in time.
     #[error(
         "no NATS server reachable at {servers} within {waited:?} ({reason}): check the addresses, or start one with \
-         'nats-server -js'"
+         'nats-server -js -a 127.0.0.1 -sd nats'"
     )]
     Unreachable {
         /// The servers that were tried.
@@ -98,7 +98,9 @@ pub enum ConnectError {
         found: String,
     },
     /// The server runs without JetStream.
-    #[error("NATS at {servers} has no JetStream: start it with 'nats-server -js', or enable JetStream for the account")]
+    #[error(
+        "NATS at {servers} has no JetStream: start it with 'nats-server -js -a 127.0.0.1 -sd nats', or enable JetStream for the account"
+    )]
     NoJetStream {
         /// The servers that were tried.
         servers: String,

@@ -1,6 +1,7 @@
 //! A cache client that is not a node. It sends each request directly to the owner, over one connection.
 //!
-//! Start NATS (`nats-server -c nats/single.conf`) and optionally a cache (`cargo run -- --node node-1` or `make run`), then run:
+//! Start NATS (`nats-server -c nats/single.conf`) and optionally a cache (`cargo run -- --node node-1` or
+//! `make run`), then run:
 //! ```sh
 //! cargo run --example client
 //! ```

@@ -99,7 +99,8 @@ pub enum ConnectError {
     },
     /// The server runs without JetStream.
     #[error(
-        "NATS at {servers} has no JetStream: start it with 'nats-server -js -a 127.0.0.1 -sd nats', or enable JetStream for the account"
+        "NATS at {servers} has no JetStream: start it with 'nats-server -js -a 127.0.0.1 -sd nats', or enable \
+         JetStream for the account"
     )]
     NoJetStream {
         /// The servers that were tried.

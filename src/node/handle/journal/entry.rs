@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::coord::RingConfig;
+use crate::health::AlertKind;
 use crate::journal::is_event_type;
 use crate::ring::{Event, MemberChange, Origin, RemovalReason};
 use crate::service::Release;

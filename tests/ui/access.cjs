@@ -40,6 +40,7 @@ test("access", async (t) => {
     await page.fill("#entry-value", "draft");
     await page.route("**/overview", (route) => route.continue({ headers: {} }), { times: 1 });
     await logIn("s3cret");
+    await page.waitForSelector("#entry[open]");
     assert.equal(await page.inputValue("#entry-value"), "draft");
     await page.click("#entry [data-close]");
     await page.getByText("Log out").click();
@@ -69,6 +70,40 @@ test("access", async (t) => {
     await page.fill("#search-text", "");
     await page.keyboard.press("Enter");
     await shows(page, "#search-status", /limited to keys that start with 'cart:'/);
+    await page.close();
+  });
+
+  await t.test("after a token is revoked, no other sees what it has loaded", async () => {
+    const file = `${site.folder}/revoked.toml`;
+    const narrow = '{ name = "narrow", secret = "n", role = "read", prefixes = ["public:"] }';
+    fs.writeFileSync(file, `tokens = [${narrow}, { name = "wide", secret = "w", role = "admin" }]`);
+    const node = await site.node("revoking", "--http-tokens", file);
+    await open.json("/set", { key: "private:1", value: "hidden value" });
+
+    const page = await site.open(node.url);
+    const logIn = async (text) => {
+      await page.fill("#token", text);
+      await page.keyboard.press("Enter");
+    };
+    await logIn("w");
+    await page.press("#search-text", "Enter");
+    await page.click('#key-list [data-key="private:1"]');
+    await shows(page, "#entry-facts", /Version/);
+
+    fs.writeFileSync(file, `tokens = [${narrow}]`);
+    await shows(page, "#login-error", /rejected/);
+
+    // The node has not responded to the new token yet.
+    const { promise: checked, resolve } = Promise.withResolvers();
+    await page.route("**/v1/**", (route) => checked.then(() => route.continue()), { times: 1 });
+    await logIn("wrong");
+    for (const id of ["#entry", "#key-list", "#rights"]) assert.equal(await page.isVisible(id), false, id);
+    resolve();
+
+    await logIn("n");
+    await shows(page, "#rights", /narrow: read access/);
+    assert.doesNotMatch(await page.content(), /private:1/);
+    assert.equal(await page.inputValue("#entry-value"), "");
     await page.close();
   });
 

@@ -47,7 +47,10 @@ test("a stateful ring lists, follows and deletes state, and shows a failed worke
   site.run("state", "set", odd, "5");
   await showsState("5");
 
+  const earlierButtons = await Promise.all(["#state-close", "#state-delete"].map((id) => page.locator(id).boundingBox()));
   await page.click("#state-delete");
+  const confirm = await page.locator("#state-confirm").boundingBox();
+  assert.ok(earlierButtons.every((box) => box.x + box.width <= confirm.x));
   await nodes[1].json("/v1/call/add", { key: odd, by: 1 });
   await showsState("6");
   assert.equal((await nodes[0].json("/v1/state?prefix=..")).keys.length, 1, "deleted without confirmation");
@@ -88,6 +91,8 @@ test("a stuck key is listed as failing, and shows its cause and its last turns",
   await page.check("#state-failing");
   await page.click("#state-search button");
   await shows(page, "#state-status", /^Found 1 key\.$/);
+  const { waiting } = await node.json("/v1/state/stuck");
+  assert.equal(await page.textContent('#state-list td[data-label="Error"]'), waiting.find((work) => work.last_error).last_error);
 
   await node.json("/v1/call/respond", { key: "stuck", text: "{}" });
   await page.click("#state-list tbody button");
@@ -100,4 +105,17 @@ test("a stuck key is listed as failing, and shows its cause and its last turns",
   await shows(page, "#state-turns", /send add from stuck \d+ internal/);
   assert.equal(await page.inputValue("#state-value"), "7");
   await audit(page, "state-stuck");
+
+  // This key has nothing but a failing send.
+  const toEmpty = [{ key: "empty", operation: "add", body: "fail" }];
+  await node.json("/v1/call/respond", { key: "healthy", text: JSON.stringify({ send: toEmpty }) });
+  await eventually(async () => assert.ok((await node.json("/v1/state/empty")).waiting[0].last_error));
+
+  await page.click("#state-close");
+  await page.click("#state-search button");
+  await page.click('[data-state-key="empty"]');
+  await page.click("#state-delete");
+  await page.click("#state-confirm");
+  await shows(page, "#state-result", /^Not deleted/);
+  await counts(page, '[data-state-key="empty"]', 1);
 });

@@ -28,12 +28,23 @@ impl RingHealth {
         }
         mark_missing_replicas(&mut status);
 
-        if let Some(reason) = nats_failure(view, &status).await {
+        if let Some(reason) = nats_failure(view, &status).await.or_else(|| lack_of_view(&status)) {
             return Self { verdict: HealthVerdict::unavailable(reason.clone()), status, staleness: Some(reason) };
         }
 
         let staleness = status.suspended.map(|_| format!("{} cannot renew its lease in JetStream", status.node));
         Self { verdict: judge(view, &status), status, staleness }
+    }
+}
+
+/// Why this node cannot see the ring, although it reaches NATS.
+fn lack_of_view(status: &Status) -> Option<String> {
+    let has_metadata = !status.partitions.is_empty() && !status.members.is_empty();
+
+    match status.phase {
+        Phase::Left => Some(format!("{} has left the ring", status.node)),
+        _ if !has_metadata => Some("this node does not know the ring's partitions yet".to_owned()),
+        _ => None,
     }
 }
 
@@ -47,10 +58,6 @@ pub(in crate::http) fn below_consistency(status: &Status) -> usize {
 }
 
 fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
-    if status.partitions.is_empty() {
-        return HealthVerdict::unavailable("this node does not know the ring's partitions yet".to_owned());
-    }
-
     let ring = view.ring_handle();
     let report = |node| ring.map(Ring::health_board).and_then(|(board, now)| board.fresh_report(node, now));
     let serving = nodes_in(status, &["active", "draining"]);

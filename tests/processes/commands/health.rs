@@ -99,6 +99,26 @@ async fn a_node_without_partitions_reports_that_suspended_owners_have_stopped_se
 }
 
 #[tokio::test]
+async fn a_node_that_starts_or_stops_does_not_report_that_nothing_is_served() {
+    let mut cluster = start_cluster().await;
+    let node = cluster.spawn("late", &[]);
+    let url = node.url("/v1/overview").await;
+    let deadline = Instant::now() + READY;
+    let mut is_stopping = false;
+
+    while node.is_running() {
+        assert!(Instant::now() < deadline, "{}", node.log());
+        let Ok(answer) = Http::new().get(&url).await else { continue };
+        assert!(!answer.text().contains("64 of 64 partitions have no serving owner"), "{}", answer.text());
+
+        if !is_stopping && answer.text().contains("served by 4 nodes") {
+            node.sigterm();
+            is_stopping = true;
+        }
+    }
+}
+
+#[tokio::test]
 async fn status_reports_a_failover_that_finishes_while_it_waits_for_the_frozen_node() {
     let cluster = start_cluster().await;
     cluster.nodes[2].sigstop();

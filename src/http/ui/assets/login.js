@@ -41,13 +41,50 @@ export function renderRights({ token }) {
   render("search-status", prefix ? `This token can list only ${keys}.` : "An empty prefix lists all keys.");
 }
 
+/** The token and rights with which the page's data was loaded. */
+let shownLogin = "";
+/** Whether the node has accepted the present token. */
+let isAccepted = false;
+let wasEditing = false;
+
+/** @returns {boolean} */
+export const isLoggedIn = () => isAccepted;
+
+/**
+ * Reloads the page if it has data that was loaded with another login.
+ * @param {string} token The token that the node has accepted.
+ * @param {Overview} overview Its response.
+ * @returns {boolean} Whether the page may show that.
+ */
+export function acceptLogin(token, overview) {
+  if (token !== authentication.token || isLoginNeeded()) return false;
+
+  const login = JSON.stringify([token, overview.token]);
+  shownLogin ||= login;
+  isAccepted = login === shownLogin;
+
+  if (!isAccepted) {
+    closeDialogs();
+    location.reload();
+    return false;
+  }
+
+  if (wasEditing) dialog("entry").showModal();
+  wasEditing = false;
+  return true;
+}
+
+/** @returns {void} */
+function closeDialogs() {
+  for (const open of document.querySelectorAll("dialog")) open.close();
+}
+
 /** @returns {boolean} */
 export const isLoginNeeded = () => !byId("login").hidden;
 
 /** @param {() => void} onChange Called when the form appears or is submitted. @returns {void} */
 export function setUpLogin(onChange) {
   setToken(storage()?.getItem(STORAGE_KEY) ?? "");
-  let wasEditing = false;
   authentication.onChallenge = (challenge) => {
     const wantsToken = /^bearer/i.test(challenge);
     const tokenHelp = "Enter the node's --http-token, or one of its --http-tokens.";
@@ -55,7 +92,8 @@ export function setUpLogin(onChange) {
     render("login-error", authentication.token && "The node rejected the token.");
     setToken("");
     wasEditing ||= dialog("entry").open;
-    for (const open of document.querySelectorAll("dialog")) open.close();
+    isAccepted = false;
+    closeDialogs();
     byId("token-field").hidden = !wantsToken;
     byId("login").hidden = false;
     field("token").focus();
@@ -68,8 +106,6 @@ export function setUpLogin(onChange) {
     setToken(token);
     field("token").value = "";
     byId("login").hidden = true;
-    if (wasEditing) dialog("entry").showModal();
-    wasEditing = false;
     onChange();
   });
   byId("log-out").addEventListener("click", () => {

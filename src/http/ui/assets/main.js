@@ -1,13 +1,13 @@
 // Polls the node, and passes each response to the parts of the page.
 
 /** @import { Overview, Sample } from "./types.js" */
-import { requestJson } from "./api.js";
+import { authentication, requestJson } from "./api.js";
 import { renderCharts } from "./charts.js";
 import { setUpCommands } from "./commands.js";
 import { byId, onClick, render } from "./dom.js";
 import { renderAlerts, renderHealth } from "./health.js";
 import { renderHotKeys, setUpKeys } from "./keys.js";
-import { isLoginNeeded, renderRights, setUpLogin } from "./login.js";
+import { acceptLogin, isLoggedIn, isLoginNeeded, renderRights, setUpLogin } from "./login.js";
 import { renderNodes, renderWorkers } from "./nodes.js";
 import { renderPartitions, setUpPartitions } from "./partitions.js";
 import { setUpState } from "./state.js";
@@ -49,9 +49,12 @@ function poll(load, intervalMs) {
 
 /** @returns {Promise<void>} */
 async function loadOverview() {
+  const { token } = authentication;
   try {
     /** @type {Overview} */
     const next = await requestJson("v1/overview", { timeoutMs: POLL_TIMEOUT_MS });
+    if (!acceptLogin(token, next)) return renderConnection();
+
     renderOverview(next);
     if (!overview) poll(loadHistory, () => HISTORY_INTERVAL_MS);
     [overview, receivedAt, failure] = [next, Date.now(), ""];
@@ -93,10 +96,11 @@ function renderOverview(next) {
 function renderConnection() {
   const ageMs = Date.now() - receivedAt;
   const isOverdue = ageMs > pollIntervalMs() + STALE_AFTER_MS;
-  renderHealth(overview, failure || (isOverdue ? "waiting for the node" : ""), ageMs / 1000);
-  byId("dashboard").hidden = byId("sections").hidden = !overview || isLoginNeeded();
+  const shown = isLoggedIn() ? overview : undefined;
+  renderHealth(shown, failure || (isOverdue ? "waiting for the node" : ""), ageMs / 1000);
+  byId("dashboard").hidden = byId("sections").hidden = !shown;
   byId("health").hidden = isLoginNeeded();
-  byId("stale").hidden ||= isLoginNeeded();
+  for (const id of ["ring-name", "source", "rights"]) byId(id).hidden = !shown;
 }
 
 onClick("data-close", (_, button) => button.closest("dialog")?.close());

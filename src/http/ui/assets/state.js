@@ -7,8 +7,10 @@ import { NONE, bytes, counted, duration, latency, number, visibleKey } from "./f
 const PAGE_KEYS = 100;
 const LISTED_KEYS_MAX = 5000;
 const REFRESH_MS = 1000;
+/** Leaves the browser connections for the page's polls. */
+const CONCURRENT_REPORTS = 4;
 
-/** @typedef {{key: string, state_bytes: number, timer: number | null}} Summary */
+/** @typedef {{key: string, state_bytes: number, timer: number | null, error?: string}} Summary */
 /** @typedef {{kind: string, name: string | null, peer?: string | null, sequence: number | null}} Cause */
 /** @typedef {{attempts: number, last_error: string | null, next_attempt: number, waits_for?: string | null}} Retry */
 /** @typedef {Cause & Retry & {count: number}} Waiting */
@@ -32,19 +34,29 @@ function describeTimer(seconds) {
 }
 
 /** @param {Listing} shownListing @returns {void} */
-function renderListing({ keys, cursor, isLoading }) {
-  const rows = keys.map(({ key, state_bytes, timer }) => [
+function renderListing({ keys, cursor, failing, isLoading }) {
+  const headings = ["Key", "Size", "Timer", ...(failing ? ["Error"] : [])];
+  const rows = keys.map(({ key, state_bytes, timer, error }) => [
     h("button", { class: "link key", "data-state-key": key }, visibleKey(key)),
     bytes(state_bytes),
     describeTimer(timer),
+    ...(failing ? [error ? errorText(error) : NONE] : []),
   ]);
   const isFull = keys.length >= LISTED_KEYS_MAX;
   const rest = isFull ? "; narrow the search to see others" : " so far";
 
-  render("state-list", rows.length > 0 && table(["Key", "Size", "Timer"], rows));
+  render("state-list", rows.length > 0 && table(headings, rows));
   render("state-status", isLoading ? "Searching…" : `Found ${counted(keys.length, "key")}${cursor ? rest : ""}.`);
   byId("state-list").hidden = rows.length === 0;
   byId("more-state").hidden = cursor === null || isFull;
+}
+
+/** Only a key's report has its error. @param {Summary} summary @returns {Promise<void>} */
+async function loadError(summary) {
+  // The key may have recovered since it was listed.
+  const { waiting = [], jobs = [] } = await requestJson(pathOf(summary.key)).catch(() => ({}));
+
+  summary.error = [...waiting, ...jobs].find((work) => work.last_error)?.last_error;
 }
 
 /** @param {Listing} current @returns {Promise<void>} */
@@ -60,6 +72,10 @@ async function loadPage(current) {
   let failure;
   try {
     const page = await requestJson(`v1/state?${query}`);
+    for (let start = 0; failing && current === listing && start < page.keys.length; start += CONCURRENT_REPORTS) {
+      await Promise.all(page.keys.slice(start, start + CONCURRENT_REPORTS).map(loadError));
+    }
+
     current.keys.push(...page.keys);
     current.cursor = page.cursor;
   } catch (error) {
@@ -201,13 +217,12 @@ async function deleteShown() {
   try {
     await request(pathOf(deleting.key), { method: "DELETE" });
   } catch (error) {
-    if (!hasCode(error, "not_found")) {
-      if (deleting !== shown) return;
+    if (deleting !== shown) return;
 
-      render("state-result", errorText(error));
-      byId("state-delete").hidden = false;
-      return;
-    }
+    const hasNoData = hasCode(error, "not_found");
+    render("state-result", errorText(hasNoData ? "Not deleted: the key has no state, timers or jobs." : error));
+    byId("state-delete").hidden = false;
+    return;
   }
 
   if (deleting === shown) dialog("state-entry").close();

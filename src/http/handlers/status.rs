@@ -136,12 +136,14 @@ pub(in crate::http) async fn health(State(state): State<StatusState>, uri: Uri) 
 }
 
 async fn ring_health(view: &dyn NodeView) -> Result<Json<Value>, ApiError> {
-    let RingHealth { verdict, status, .. } = RingHealth::observe(view, view.status()).await;
+    let status = view.status();
+    let under_replicated = status.under_replicated();
+    let RingHealth { verdict, status, .. } = RingHealth::observe(view, status).await;
 
     if verdict.status != HealthStatus::Unavailable {
         return Ok(Json(json!({
             "status": "ok", "health": verdict, "partitions": status.partitions.len(), "not_served": 0,
-            "under_replicated": status.under_replicated(), "suspended": status.suspended,
+            "under_replicated": under_replicated, "suspended": status.suspended,
         })));
     }
 

@@ -116,6 +116,11 @@ impl Participant for RingMember {
         let machine = self.view.borrow().machine.clone()?;
         let machine = machine.lock();
 
+        // After metadata loss, a restored plan lists incarnations that have ended.
+        if !machine.has_current_plan() {
+            return None;
+        }
+
         Some(RingPeers { me: machine.id(), others: machine.live_peers()?.cloned().collect() })
     }
 

@@ -15,7 +15,7 @@ use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, WallClocks, last_ring, other_node_with_files};
 use crate::ring::MetadataBackup;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, Generation, NodeId, NodeName, Time};
+use crate::types::{Epoch, Generation, NodeId, NodeName, RingName, Time};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -91,8 +91,10 @@ pub enum MetaError {
         node: NodeName,
     },
     /// NATS has lost the ring, which has continued without the state in the files of a node that returns now.
-    #[error("the ring serves nothing until you choose: {}", describe_dispute(node))]
+    #[error("the ring serves nothing until you choose: {}", ring.add_to_commands(&describe_dispute(node)))]
     TwoRings {
+        /// The ring's name.
+        ring: RingName,
         /// The first node that has returned.
         node: NodeName,
     },

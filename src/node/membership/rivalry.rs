@@ -44,7 +44,7 @@ pub(in crate::node) async fn contest(
     }
 
     if !succession.is_unused && holds(Guard::UsedRingStops) {
-        return Err(MetaError::TwoRings { node: rival.node });
+        return Err(MetaError::TwoRings { ring: parts.ring.clone(), node: rival.node });
     }
 
     Ok(true)

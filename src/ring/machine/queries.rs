@@ -377,6 +377,10 @@ impl Machine {
         self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)
     }
 
+    pub(crate) fn has_current_plan(&self) -> bool {
+        self.state.plan_is_current()
+    }
+
     /// The other members of the plan that are not known to be gone. `None` until a plan has been seen.
     pub(crate) fn live_peers(&self) -> Option<impl Iterator<Item = &NodeId>> {
         let is_live_peer = |id: &&NodeId| id.node != self.state.identity.node && !self.state.view.is_gone(id);

@@ -174,7 +174,7 @@ async fn with_only_rolled_back_machine() -> StatefulRing {
 
 async fn assert_stops_for_returning_nodes(ring: &mut StatefulRing) {
     spawn(ring, "w2").wait_log("the ring serves nothing until you choose", LIMIT).await;
-    spawn(ring, "w3").wait_log("the ring serves nothing until you choose", LIMIT).await;
+    spawn(ring, "w3").wait_log("'nats-ring forget w2 --platform billing'", LIMIT).await;
 
     let choices = ["unavailable", "nats-ring forget w2", "To return to"];
     ring.billing.wait_for_output("status", &choices).await;
@@ -343,9 +343,7 @@ async fn the_calls_of_a_rolled_back_machine_are_not_dropped_while_it_is_stopped(
 
 #[tokio::test]
 async fn nodes_that_were_cut_off_stop_a_ring_that_has_resumed_from_outdated_files() {
-    for earlier_losses in [0, 1, 2] {
-        assert_stops_for_cut_off_nodes(earlier_losses).await;
-    }
+    futures::future::join_all([0, 1, 2].map(assert_stops_for_cut_off_nodes)).await;
 }
 
 async fn assert_stops_for_cut_off_nodes(earlier_losses: usize) {
@@ -375,6 +373,9 @@ async fn assert_stops_for_cut_off_nodes(earlier_losses: usize) {
     assert_stops_for_returning_nodes(&mut ring).await;
     return_to_earlier_ring(&mut ring).await;
     wait_for_count(&ring, 607).await;
+
+    // It has waited for the earlier incarnation of `w1`, which the restored plan lists.
+    assert!(!ring.node("w2").log().contains("network-fault"), "{}", ring.node("w2").log());
 }
 
 #[tokio::test]

@@ -382,19 +382,20 @@ async fn assert_stops_for_cut_off_nodes(earlier_losses: usize) {
 async fn a_node_that_is_stopped_before_it_has_joined_keeps_its_ring_file() {
     let mut ring = StatefulRing::new().await;
     count_on_all_nodes(&mut ring).await;
-    stop_all(&mut ring, Stop::Kill).await;
+    stop_all(&mut ring, Stop::Drain).await;
     lose_bucket(&ring).await;
+    spawn(&mut ring, "w2").wait_log("plan written", LIMIT).await;
 
     let path = ring.folder_of("w1").join("data/billing.w1.ring");
     let before = std::fs::read(&path).unwrap();
 
-    // It now waits for a lease, until no node of the earlier generation can act any more.
+    // It waits for half a lease before it restores its claims.
     spawn(&mut ring, "w1").wait_log("http listening", LIMIT).await;
     let node = ring.cluster.take("w1");
     node.drain(LIMIT).await;
     assert!(node.log().contains("lease acquired") || std::fs::read(&path).unwrap() == before);
 
-    for name in NODES {
+    for name in ["w1", "w3"] {
         spawn(&mut ring, name);
     }
 

@@ -285,7 +285,7 @@ async fn a_store_without_a_mode_rejects_writes_that_would_hide_its_rows() {
         assert_eq!(ring.cluster.get(0, "/v1/keys/n:1").await.unwrap().text(), "5");
     }
 
-    ring.send(Method::POST, "/v1/keys/n:1/touch?ttl=60", "").await;
-    ring.send(Method::POST, "/v1/keys/n:1/evict", "").await;
-    ring.send(Method::PUT, "/v1/keys/r:1", "6").await;
+    ring.send(Method::POST, "n:1/touch?ttl=60", "").await;
+    ring.send(Method::POST, "n:1/evict", "").await;
+    ring.send(Method::PUT, "r:1", "6").await;
 }

@@ -185,7 +185,7 @@ fn ttl_field(name: &str, field: &str, text: &str) -> Result<String, ServiceError
     let ttl = named_ttl_from_text("header", name, text)?;
 
     // A number is passed on as given, so that it is not rounded up twice.
-    let seconds: f64 = text.trim().parse().unwrap_or_else(|_| ttl.as_secs_f64());
+    let seconds: f64 = text.trim().parse().unwrap_or(ttl.as_secs_f64());
 
     // The value is finite and prints without an exponent, so it is a valid JSON number.
     Ok(format!(r#","{field}":{seconds}"#))

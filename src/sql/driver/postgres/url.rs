@@ -35,7 +35,7 @@ pub(super) fn translate(url: &str) -> Result<TranslatedUrl, String> {
     let mut prefers_standby = false;
     let decode = |file| Some(percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned());
 
-    for parameter in parameters.into_iter().flat_map(|parameters| parameters.split('&')) {
+    for parameter in parameters.into_iter().flat_map(|parameters| parameters.split_terminator('&')) {
         match parameter.split_once('=') {
             Some(("sslmode", value)) => mode = value,
             Some(("sslrootcert", file)) => authorities = decode(file),
@@ -131,8 +131,17 @@ mod tests {
     fn only_a_server_on_this_machine_is_unverified_by_default() {
         let is_verified = |url: &str| translate(url).unwrap().tls.verification != TlsVerification::Unverified;
 
-        for rest in ["db/shop", "10.0.0.1/shop", "localhost,db/shop", "/shop?host=db", "localhost/?hostaddr=10.0.0.1"] {
-            assert!(is_verified(&format!("postgres://app@{rest}")), "{rest}");
+        for rest in [
+            "db/shop",
+            "db/shop?",
+            "db/shop?user=app&",
+            "10.0.0.1/shop",
+            "localhost,db/shop",
+            "/shop?host=db",
+            "localhost/?hostaddr=10.0.0.1",
+        ] {
+            let url = format!("postgres://app@{rest}");
+            assert!(is_verified(&url) && translate(&url).unwrap().url.parse::<Config>().is_ok(), "{rest}");
         }
 
         for rest in ["localhost/shop", "127.0.0.1,[::1]/shop", "%2Frun/shop", "db/shop?sslmode=prefer"] {

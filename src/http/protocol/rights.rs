@@ -17,6 +17,7 @@ const QUOTED_KEY_MAX_CHARS: usize = 100;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum TokenRole {
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the program reads a file of tokens"))]
     Metrics,
     Read,
     Write,

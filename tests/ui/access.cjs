@@ -86,6 +86,7 @@ test("access", async (t) => {
       await page.keyboard.press("Enter");
     };
     await logIn("w");
+    await shows(page, "#rights", /wide: admin access/);
     await page.press("#search-text", "Enter");
     await page.click('#key-list [data-key="private:1"]');
     await shows(page, "#entry-facts", /Version/);

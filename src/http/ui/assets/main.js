@@ -79,7 +79,6 @@ async function loadHistory() {
 
 /** @param {Overview} next @returns {void} */
 function renderOverview(next) {
-  render("ring-name", next.ring);
   render("source", `as seen by ${next.node}`);
   for (const element of document.querySelectorAll("[data-service]")) {
     element.toggleAttribute("hidden", !element.getAttribute("data-service")?.split(" ").includes(next.service));
@@ -100,7 +99,8 @@ function renderConnection() {
   renderHealth(shown, failure || (isOverdue ? "waiting for the node" : ""), ageMs / 1000);
   byId("dashboard").hidden = byId("sections").hidden = !shown;
   byId("health").hidden = isLoginNeeded();
-  for (const id of ["ring-name", "source", "rights"]) byId(id).hidden = !shown;
+  for (const id of ["source", "rights"]) byId(id).hidden = !shown;
+  render("ring-name", shown?.ring ?? "nats-ring");
 }
 
 onClick("data-close", (_, button) => button.closest("dialog")?.close());

@@ -90,7 +90,8 @@ async fn a_node_without_partitions_reports_that_suspended_owners_have_stopped_se
         .await;
     }
 
-    assert!(cluster.get(0, "/get?key=a").await.unwrap().status >= 500);
+    let write = cluster.http.post(&cluster.nodes[0].url("/set").await, &json!({ "key": "a", "value": 1 })).await;
+    assert_eq!(write.unwrap().status, 503);
 }
 
 #[tokio::test]

@@ -7,8 +7,10 @@ use std::net::SocketAddr;
 pub(crate) fn outside_address(port: u16) -> Option<SocketAddr> {
     use procfs::net::{TcpState, tcp, tcp6};
 
+    let ipv4 = tcp().inspect_err(|error| tracing::warn!(%error, "cannot check on which addresses the worker listens"));
+
     // A kernel without IPv6 has no table for it.
-    let sockets = [tcp(), tcp6()].into_iter().flatten().flatten();
+    let sockets = [ipv4, tcp6()].into_iter().flatten().flatten();
     let mut addresses = sockets.filter(|socket| socket.state == TcpState::Listen).map(|socket| socket.local_address);
 
     addresses.find(|address| address.port() == port && !address.ip().to_canonical().is_loopback())

@@ -485,15 +485,19 @@ impl NodePersistence {
 // Shutdown.
 impl NodePersistence {
     /// Ends the background work on the files, which must not continue once the lock is released.
-    pub(super) async fn close(&self) {
-        if let Some(wal) = self.wal.clone() {
-            let _ = self.parts.process.run_blocking(move || wal.close()).await;
-        }
+    /// Returns whether there is a log that has every write.
+    pub(super) async fn close(&self) -> bool {
+        let is_logged = match self.wal.clone() {
+            Some(wal) => self.parts.process.run_blocking(move || wal.close()).await.unwrap_or(false),
+            None => false,
+        };
 
         drop(self.ring_file_lock.lock().await);
 
         // This follows any update that is still running.
         self.update_loaded_files(self.wal.is_some()).await;
+
+        is_logged
     }
 
     /// Removes the persisted state after a permanent leave, so that no later process resumes from it.

@@ -157,6 +157,7 @@ impl NodeRunner {
 
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
+        let mut has_handed_off = false;
         let left = loop {
             let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
@@ -180,7 +181,10 @@ impl NodeRunner {
             carried = self.carry_over(&agreed.shape, &carried);
 
             match outcome {
-                IncarnationOutcome::Left => break Ok(()),
+                IncarnationOutcome::Left => {
+                    has_handed_off = self.machine_has(|machine| machine.id().is_some());
+                    break Ok(());
+                }
                 IncarnationOutcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
                 IncarnationOutcome::NameLive { holder } => break Err(NodeError::NameLive { holder }),
                 IncarnationOutcome::HookHung => break Err(NodeError::HookHung),
@@ -205,6 +209,11 @@ impl NodeRunner {
 
                     let Ok(Some(next)) = agreement else { break agreement.map(drop).map_err(NodeError::from) };
 
+                    // The next start moves the files aside.
+                    if next.has_abandoned_files {
+                        break Err(NodeError::GaveUp("an operator has given up this node's state".to_owned()));
+                    }
+
                     if let Some(reason) = self.void_reason(&agreed.shape, &next, &carried) {
                         tracing::warn!("{reason}; dropping this node's data");
                         RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
@@ -217,16 +226,19 @@ impl NodeRunner {
             }
         };
 
+        let has_state = self.parts.service.builtin_hooks().exclusive_kind.is_some();
         let is_saved = match &left {
+            // It has lost its lease during the drain, and its files may have the only replicas.
+            Ok(()) if self.leave.is_permanent() && has_state && !has_handed_off => {
+                self.persistence.close().await;
+                false
+            }
             Ok(()) if self.leave.is_permanent() => {
                 self.persistence.remove_files().await;
                 true
             }
-            // The log has every write. Saving would date the files to a generation that may lack their state.
-            Ok(()) if self.machine_has(Machine::is_returning) && self.persistence.wal().is_some() => {
-                self.persistence.close().await;
-                true
-            }
+            // Saving would date the files to a generation that may lack their state.
+            Ok(()) if self.machine_has(Machine::is_returning) => self.persistence.close().await,
             Ok(()) | Err(NodeError::DrainIncomplete) => {
                 let CarriedState { incarnation_id: incarnation, previous_membership, backup, .. } = carried;
                 let replicas = RetainedReplicas::take_all(&self.retained);
@@ -325,10 +337,6 @@ impl NodeRunner {
     fn void_reason(&self, shape: &RingShape, next: &AgreedMeta, carried: &CarriedState) -> Option<&'static str> {
         if next.shape.nonce != shape.nonce {
             return Some("a different ring with the same name has replaced this one");
-        }
-
-        if next.has_abandoned_files {
-            return Some("an operator has given up this node's state");
         }
 
         let is_me = |id: &NodeId| id.node == self.parts.node && Some(id.incarnation.id) == carried.incarnation_id;

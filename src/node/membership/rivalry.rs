@@ -53,7 +53,9 @@ pub(in crate::node) async fn contest(
 /// Whether the ring in the store has resumed, or is about to, from files that are older than this node's.
 pub(super) async fn has_later_files(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
     let is_same_ring = meta.exclusive_kind.is_some() && meta.nonce == known.shape.nonce;
-    if !is_same_ring || !known.saved.is_from_before(meta, known.shape.generation) {
+    let has_files = parts.returning.keep.is_some();
+
+    if !is_same_ring || !has_files || !known.saved.is_from_before(meta, known.shape.generation) {
         return Ok(false);
     }
 

@@ -158,9 +158,10 @@ impl Wal {
         round.checkpoint_all().unwrap_or_else(|| retained.partitions())
     }
 
-    /// Waits for a round of checkpoints that is still running, and syncs the log. Blocks.
-    pub(in crate::node) fn close(&self) {
+    /// Waits for a round of checkpoints that is still running, and syncs the log. Returns `false` if the log is
+    /// paused. Blocks.
+    pub(in crate::node) fn close(&self) -> bool {
         let _round = self.checkpoint_round.lock();
-        self.sync();
+        self.sync()
     }
 }

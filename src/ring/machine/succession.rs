@@ -22,11 +22,12 @@ pub(super) fn rival(state: &MachineState) -> Option<&Rival> {
     current(state)?.rival.as_ref()
 }
 
-/// Whether this stateful node has yet to join, and all that it knows is from an earlier generation.
+/// Whether this stateful node with files has yet to join, and all that it knows is from an earlier generation.
 pub(super) fn is_returning(state: &MachineState) -> bool {
     let is_from_before = state.restoring.backup.has_plan_before(state.identity.generation);
+    let has_files = state.identity.facts.recovers_disks && state.identity.facts.has_write_ahead_log;
 
-    state.lease.is_none() && state.identity.facts.recovers_disks && is_from_before
+    state.lease.is_none() && has_files && is_from_before
 }
 
 /// Whether this returning node knows a later plan than the one from which the ring has resumed.

@@ -100,6 +100,13 @@ impl StatefulSupervisor {
 
             let reason = match health {
                 WorkerHealth::Healthy => {
+                    if is_starting
+                        && let Some(process) = &self.process
+                        && let Err(reason) = process.check_exposure().await
+                    {
+                        return reason;
+                    }
+
                     self.record_healthy();
                     failing_for = Duration::ZERO;
                     is_starting = false;

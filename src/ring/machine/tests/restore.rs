@@ -139,6 +139,7 @@ fn late_node(origin: u64) -> Harness {
 
     let mut harness = Harness::after_reset_with_replicas(None);
     harness.machine.state.identity.facts.recovers_disks = true;
+    harness.machine.state.identity.facts.has_write_ahead_log = true;
     harness.remember(backup_of(seen));
 
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();

@@ -75,3 +75,30 @@ async fn a_job_runs_once_when_the_only_node_is_drained_by_force() {
 async fn a_job_runs_once_when_all_nodes_stop_together() {
     assert_job_runs_once(&THREE, async |_, node| node.sigterm()).await;
 }
+
+#[tokio::test]
+async fn a_node_that_is_evicted_while_it_leaves_for_good_keeps_the_only_replica() {
+    let flags = |ring: &StatefulRing, name| {
+        let folder = ring.folder_of(name).join("data");
+        format!("--partitions 1 --replicas 1 --lease 2s --job-grace 60s --data-dir {}", folder.display())
+    };
+
+    let mut ring = StatefulRing::new().await;
+    ring.spawn("w1", &flags(&ring, "w1"), SCRIPTED).wait_ready(LIMIT).await;
+    ring.add("w1", "count", 7).await;
+
+    // The job's grace delays the handoff.
+    ring.start_job("w1", "a", json!({ "body": { "seconds": 50 } })).await;
+    until("the job runs", || ring.recorded_ids("w1", "a").len() == 1).await;
+    ring.spawn("w2", &flags(&ring, "w2"), SCRIPTED).wait_log("lease acquired", LIMIT).await;
+    ring.billing.run("drain w1 --for-good --force --for 1s", 8).await;
+
+    let leaving = ring.cluster.take("w1");
+    leaving.sigstop();
+    ring.billing.wait_for_line("nodes", "evicted").await;
+    leaving.sigcont();
+    assert_eq!(leaving.wait_exit(LIMIT).await, Some(8));
+
+    ring.spawn("w1", &flags(&ring, "w1"), SCRIPTED).wait_ready(LIMIT).await;
+    ring.wait_for_state("w1", "count", json!(7)).await;
+}

@@ -384,3 +384,18 @@ async fn no_health_check_passes_while_a_healthy_worker_fails_every_call() {
         ring.billing.wait_for_line("status", "billing: healthy").await;
     }
 }
+
+#[tokio::test]
+async fn a_restarted_worker_that_listens_on_all_interfaces_is_stopped() {
+    require_frameworks();
+    let mut ring = StatefulRing::new().await;
+    let host_file = ring.folder_of("w1").join("host");
+    std::fs::write(&host_file, "127.0.0.1").unwrap();
+
+    let node = ring.spawn("w1", PATIENT, &FLASK_TIMERS.replace("127.0.0.1", "$(cat $CONTROL/host)"));
+    node.wait_ready(LIMIT).await;
+
+    std::fs::write(&host_file, "0.0.0.0").unwrap();
+    signal_worker(node, Signal::KILL);
+    node.wait_log("where other machines can call it", LIMIT).await;
+}

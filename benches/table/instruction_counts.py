@@ -44,7 +44,7 @@ def sqlite_store(folder: Path) -> list[object]:
     settings = folder / "store.toml"
     settings.write_text(
         f"[store]\nurl = 'sqlite:{folder}/rows.db'\ntable = 't'\nkey = 'k'\nvalue = 'v'\n"
-        "content-type = 'application/json'\nttl = '1h'\n"
+        "content-type = 'application/json'\nttl = '1h'\nmode = 'read'\n"
     )
     return ["--config", settings]
 

@@ -158,6 +158,7 @@ impl NodeRunner {
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         let mut has_handed_off = false;
+        let mut was_reset_while_leaving = false;
         let left = loop {
             let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
@@ -182,7 +183,8 @@ impl NodeRunner {
 
             match outcome {
                 IncarnationOutcome::Left => {
-                    has_handed_off = self.machine_has(|machine| machine.id().is_some());
+                    // After a reset, the claims name the previous incarnation, so the next has nothing to hand off.
+                    has_handed_off = !was_reset_while_leaving && self.machine_has(|machine| machine.id().is_some());
                     break Ok(());
                 }
                 IncarnationOutcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
@@ -220,6 +222,7 @@ impl NodeRunner {
                         carried = CarriedState::default();
                     }
 
+                    was_reset_while_leaving |= self.is_leaving();
                     self.ring_identity.set(next.shape.clone());
                     agreed = next;
                 }

@@ -76,8 +76,8 @@ async fn a_job_runs_once_when_all_nodes_stop_together() {
     assert_job_runs_once(&THREE, async |_, node| node.sigterm()).await;
 }
 
-#[tokio::test]
-async fn a_node_that_is_evicted_while_it_leaves_for_good_keeps_the_only_replica() {
+/// `interrupt` runs while `w1` leaves for good, before it has handed off the only replica.
+async fn assert_only_replica_survives(interrupt: impl AsyncFn(&StatefulRing, &NodeProcess)) {
     let flags = |ring: &StatefulRing, name| {
         let folder = ring.folder_of(name).join("data");
         format!("--partitions 1 --replicas 1 --lease 2s --job-grace 60s --data-dir {}", folder.display())
@@ -94,11 +94,27 @@ async fn a_node_that_is_evicted_while_it_leaves_for_good_keeps_the_only_replica(
     ring.billing.run("drain w1 --for-good --force --for 1s", 8).await;
 
     let leaving = ring.cluster.take("w1");
-    leaving.sigstop();
-    ring.billing.wait_for_line("nodes", "evicted").await;
-    leaving.sigcont();
+    interrupt(&ring, &leaving).await;
     assert_eq!(leaving.wait_exit(LIMIT).await, Some(8));
 
     ring.spawn("w1", &flags(&ring, "w1"), SCRIPTED).wait_ready(LIMIT).await;
     ring.wait_for_state("w1", "count", json!(7)).await;
+}
+
+#[tokio::test]
+async fn a_node_that_is_evicted_while_it_leaves_for_good_keeps_the_only_replica() {
+    assert_only_replica_survives(async |ring, leaving| {
+        leaving.sigstop();
+        ring.billing.wait_for_line("nodes", "evicted").await;
+        leaving.sigcont();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_that_leaves_for_good_while_the_bucket_is_lost_keeps_the_only_replica() {
+    assert_only_replica_survives(async |ring, _| {
+        ring.billing.api("STREAM.DELETE.KV_ring-billing", json!(null)).await;
+    })
+    .await;
 }

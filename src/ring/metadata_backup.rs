@@ -205,6 +205,16 @@ impl MetadataBackup {
         })
     }
 
+    /// Whether a partition depends on an earlier incarnation of `id`, whose replicas `id` has not claimed yet.
+    pub(crate) fn depends_on_predecessor(&self, id: &NodeId) -> bool {
+        let is_predecessor = |member: &NodeId| member.node == id.node && member != id;
+
+        self.claims.iter().any(|(partition, known)| {
+            let mut members = known.claim.replicas.iter().chain([&known.claim.owner]);
+            members.any(is_predecessor) && self.depends_on(*partition, &id.node)
+        })
+    }
+
     /// The node whose incarnation has this ID, if it was the last owner of any released partition.
     pub(crate) fn releaser(&self, incarnation: Uuid) -> Option<&NodeId> {
         let released = self.claims.values().map(|known| &known.claim).filter(|claim| claim.holder().is_none());

@@ -158,7 +158,6 @@ impl NodeRunner {
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         let mut has_handed_off = false;
-        let mut was_reset_while_leaving = false;
         let left = loop {
             let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
@@ -183,8 +182,8 @@ impl NodeRunner {
 
             match outcome {
                 IncarnationOutcome::Left => {
-                    // After a reset, the claims name the previous incarnation, so the next has nothing to hand off.
-                    has_handed_off = !was_reset_while_leaving && self.machine_has(|machine| machine.id().is_some());
+                    let is_replaced = |id| !carried.backup.depends_on_predecessor(&id);
+                    has_handed_off = self.machine_has(|machine| machine.id().is_some_and(is_replaced));
                     break Ok(());
                 }
                 IncarnationOutcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
@@ -222,7 +221,6 @@ impl NodeRunner {
                         carried = CarriedState::default();
                     }
 
-                    was_reset_while_leaving |= self.is_leaving();
                     self.ring_identity.set(next.shape.clone());
                     agreed = next;
                 }
@@ -231,7 +229,7 @@ impl NodeRunner {
 
         let has_state = self.parts.service.builtin_hooks().exclusive_kind.is_some();
         let is_saved = match &left {
-            // It has lost its lease during the drain, and its files may have the only replicas.
+            // It has lost its lease before or during the drain, and its files may have the only replicas.
             Ok(()) if self.leave.is_permanent() && has_state && !has_handed_off => {
                 self.persistence.close().await;
                 false

@@ -105,7 +105,8 @@ pub struct NatsStore {
     /// The requested number of stream replicas, for recreating the bucket.
     replicas: Option<usize>,
     /// Set by `open`, which nodes use. A node drops its data if the store's identity changes, so its identity comes
-    /// from the `write_stamp` of `meta`. A client only reloads the ring, so the stream's less reliable creation time is enough.
+    /// from the `write_stamp` of `meta`. A client only reloads the ring, so the stream's less reliable creation time
+    /// is enough.
     for_node: bool,
     tuning: WatchTuning,
     warnings: warnings::BucketWarnings,
